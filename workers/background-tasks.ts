@@ -35,9 +35,12 @@ export async function repeat(
   }
 }
 
-/** Calls Temporal on a new connection. Throws PROCESS_TIMEOUT after five seconds. */
-export const withNewClient = <T>({ temporal }: Config, call: (client: Client) => Promise<T>): Promise<T> =>
-  withShortConnection(temporal, CALL_TIMEOUT_MS, call)
+/** Calls Temporal on a new connection. Throws PROCESS_TIMEOUT after `timeoutMs`, by default five seconds. */
+export const withNewClient = <T>(
+  { temporal }: Config,
+  call: (client: Client) => Promise<T>,
+  timeoutMs = CALL_TIMEOUT_MS,
+): Promise<T> => withShortConnection(temporal, timeoutMs, call)
 
 /**
  * Keeps the workflow `livenessProbe` running until `signal` aborts. The first start replaces an old run, which is

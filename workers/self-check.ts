@@ -2,6 +2,7 @@
  * Watches the parts of `holdfast up` that the workflow `notify` depends on: Temporal, the schedules and the disks.
  * Notifications go out directly, and their state is in memory.
  */
+import type { Client } from '@temporalio/client'
 import type { Config } from '../src/config/schema.ts'
 import type { IncidentThread } from '../src/contract/notify.ts'
 import { messageOf } from '../src/core/errors.ts'
@@ -21,6 +22,8 @@ export const SELF_CHECK_INTERVAL_MS = 10_000
 /** The number of failed checks in a row after which Temporal counts as failing. One slow answer is not an outage. */
 const FAILURES_UNTIL_ALARM = 3
 const FAILURES_UNTIL_RESTART = MAX_STALL_MS / SELF_CHECK_INTERVAL_MS
+/** The timeout of the last check before an alarm or a restart, which a server that is only slow should pass. */
+const DECIDING_TIMEOUT_MS = 30_000
 
 const TEMPORAL_PROBLEM = 'Temporal runs no workflows'
 const SCHEDULE_PROBLEM = 'Temporal lacks schedules of Holdfast'
@@ -58,12 +61,17 @@ export function createSelfCheck({
   let checksWithoutSchedules = 0
 
   async function checkTemporal(notice: string): Promise<Incident[]> {
-    const problem = await withNewClient(getConfig(), async (client) => {
+    const findProblem = async (client: Client) => {
       const since = await findStall(client, now())
       if (since) return `It answers, but has run nothing since ${since}`
       if (notice !== ((await readNotices(client)).stateDiskLow ?? '')) await writeNotice(client, 'stateDiskLow', notice)
       return undefined
-    }).catch((error: unknown) => `It does not answer (${messageOf(error)})`)
+    }
+    const isDeciding = failures + 1 === FAILURES_UNTIL_ALARM || (failures + 1) % FAILURES_UNTIL_RESTART === 0
+    const timeoutMs = isDeciding && !temporal.isDown() ? DECIDING_TIMEOUT_MS : undefined
+    const problem = await withNewClient(getConfig(), findProblem, timeoutMs).catch(
+      (error: unknown) => `It does not answer (${messageOf(error)})`,
+    )
     failures = problem ? failures + 1 : 0
     if (failures > 0 && failures % FAILURES_UNTIL_RESTART === 0) temporal.restart()
 

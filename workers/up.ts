@@ -139,6 +139,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   const queueFirstBackups = openFirstBackupQueue({ client, getConfig, report, signal })
   const backUpNewSources = () => hasSchedules && queueFirstBackups()
   const discover = async () => queueFirstBackups(await followDatabases(installation, options, changing, signal))
+  const served = Promise.withResolvers<void>()
   const ready = Promise.withResolvers<void>()
   const stateChecked = Promise.withResolvers<void>()
 
@@ -149,7 +150,9 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   async function bringIntoService(): Promise<void> {
     const start = temporal.getStartCount()
     await changing.run(() => publishConfig(installation, options))
+    if (temporal.isDown() || start !== temporal.getStartCount()) return
     servedStart = start
+    served.resolve()
 
     // Not awaited, because an unreachable repository must not delay the start. Retention waits for the result, so a
     // failure is repeated.
@@ -168,8 +171,12 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   // After a long stop, Temporal may be too busy to answer. The periodic task below then tries again.
   await bringIntoService().catch((error: unknown) => report(describeFailure('Cannot update the schedules yet', error)))
   signal.throwIfAborted()
-  await options.onReady({ config, pageUrl: page.url, stateFile, uiUrl, sandboxProblem })
-  ready.resolve()
+  // The tasks below do not wait for this, because they report and repair a Temporal that is not in service.
+  const announced = served.promise.then(async () => {
+    if (signal.aborted || worker.isStopping()) return
+    await options.onReady({ config: getConfig(), pageUrl: page.url, stateFile, uiUrl, sandboxProblem })
+    ready.resolve()
+  })
 
   const checking = Promise.all([
     keepLivenessProbe(config, signal),
@@ -197,7 +204,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
     }
   })()
   cleanups.push(() => applying.then(() => changing.run(async () => {})))
-  await Promise.race([stopped, applying, worker.ended, temporal.ended])
+  await Promise.race([stopped, announced.then(() => stopped), applying, worker.ended, temporal.ended])
 }
 
 /** Writes the schedules and the notice about the configuration file to Temporal. Throws if Temporal does not answer. */

@@ -100,6 +100,8 @@ export interface WorkerRoles {
 export interface RunningWorker {
   /** Resolves when the worker has stopped, and rejects if it failed. */
   ended: Promise<void>
+  /** Returns true from a failure or a call of `stop` on. `ended` settles later. */
+  isStopping(): boolean
   /**
    * Applies a new configuration to the runs that start from now on, and also polls the task queues of any new roles.
    * Runs in progress are not interrupted. The Temporal address and namespace cannot change.
@@ -226,9 +228,14 @@ export async function startWorker(
     const missing = queues.filter(({ name, identity = name }) => !workers.has(identity))
     const creating = missing.map(async (queue) => ({ key: queue.identity ?? queue.name, worker: await create(queue) }))
     // Run the created workers even if another one failed, because the SDK can release only a worker that has run.
-    for (const result of await Promise.allSettled(creating))
-      if (result.status === 'fulfilled')
-        workers.set(result.value.key, { worker: result.value.worker, running: result.value.worker.run().finally(stop) })
+    for (const result of await Promise.allSettled(creating)) {
+      if (result.status === 'rejected') continue
+      const { key, worker } = result.value
+      const running = worker.run().finally(stop)
+      // `ended` reports the failure, but only after the background tasks have stopped.
+      running.catch(() => {})
+      workers.set(key, { worker, running })
+    }
     await Promise.all(creating)
   }
   const closeWhenStopped = async () => {
@@ -262,6 +269,7 @@ export async function startWorker(
   ended.catch(() => {})
   return {
     ended,
+    isStopping: () => shutdown.signal.aborted,
     ...reloader,
     getConfig: () => generations.current.services.config,
     client,

@@ -199,7 +199,7 @@ function combineFailures(failures: RepositoryFailure[]): unknown {
   const others = rest.filter(({ reason }) => reason !== first?.reason)
   if (!first || others.length === 0) return failures[0]?.error
   const reasons = [first, ...others].map(({ name, reason }) => `in ${name}: ${reason}`).join('; ')
-  return workflowFailure(toErrorCode(first.code, 'UNEXPECTED'), `The backup failed ${reasons}`, first)
+  return workflowFailure(toErrorCode(first.code), `The backup failed ${reasons}`, first)
 }
 
 const formatLocation = (repository: string | undefined): string => (repository ? ` in ${repository}` : '')

@@ -58,7 +58,7 @@ async function rotateSource(
   if (!first) return report
   const point = first.repository === undefined ? first.id : `${first.id} in ${first.repository}`
   const message = `${source}: Cannot rotate the keys of ${plural(report.problems.length, 'recovery point')}, first ${point}: ${first.message}`
-  throw workflowFailure(toErrorCode(first.code, 'UNEXPECTED'), message, { object: first.id, details: { report } })
+  throw workflowFailure(toErrorCode(first.code), message, { object: first.id, details: { report } })
 }
 
 /**
@@ -117,5 +117,5 @@ async function forEachSource<T>(
   if (failures.length === 0) return results
   if (failures.length === 1) throw failures[0]
   const message = failures.map((error) => rootFailure(error).message).join('; ')
-  throw workflowFailure(toErrorCode(rootFailure(failures[0]).code, 'UNEXPECTED'), message)
+  throw workflowFailure(toErrorCode(rootFailure(failures[0]).code), message)
 }

@@ -4,6 +4,7 @@ import { ApplicationFailure, CancelledFailure } from '@temporalio/common'
 import { CompleteAsyncError, Context } from '@temporalio/activity'
 import { amendError, asFailure, explainFullDisk, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { fillKnownNames } from '../../src/core/shell.ts'
+import { toFailure as toReportedFailure } from '../../src/temporal/runs/convert-failure.ts'
 
 /**
  * Converts an error to an `ApplicationFailure` with the same code, affected object and advice for the operator. An
@@ -14,7 +15,11 @@ export function toFailure(error: unknown): unknown {
     return error
   const asCause = (cause: unknown) => (cause instanceof Error ? cause : undefined)
   if (!(error instanceof HoldfastError))
-    return ApplicationFailure.create({ type: 'UNEXPECTED', message: messageOf(error), cause: asCause(error) })
+    return ApplicationFailure.create({
+      type: classifyOtherError(error),
+      message: messageOf(error),
+      cause: asCause(error),
+    })
   const { code, message, object, next, details, retryable, cause } = error
   const failure = asFailure(message, { object, next, ...details })
   // An error that knows how long its cause lasts overrides the interval of the retry policy.
@@ -52,4 +57,10 @@ export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
       )
     }
   }
+}
+
+/** A timeout in Node or in the Temporal client is not a bug. */
+function classifyOtherError(error: unknown): string {
+  const { code } = toReportedFailure(error)
+  return code === 'PROCESS_TIMEOUT' || code === 'TEMPORAL_UNREACHABLE' ? code : 'UNEXPECTED'
 }

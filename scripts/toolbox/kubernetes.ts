@@ -2,7 +2,7 @@
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run, type RunResult } from '../../src/util/process/run.ts'
-import { isPortOpen } from '../../src/util/concurrency/wait.ts'
+import { probeListener } from '../../src/util/concurrency/wait.ts'
 import { createCertificate } from './certificate.ts'
 import { findProgram } from './find.ts'
 import { freePort } from './ports.ts'
@@ -54,7 +54,7 @@ export async function startKubernetes(): Promise<KubernetesServer> {
     what: 'etcd',
     command: { program: findProgram('etcd'), args: etcdArgs, cwd: dir },
     logFile: join(dir, 'etcd.log'),
-    isReady: () => isPortOpen('127.0.0.1', etcdPort),
+    isReady: async () => (await probeListener('127.0.0.1', etcdPort)) === 'yes',
     cleanUp: remove,
   })
   const args = [
@@ -77,7 +77,8 @@ export async function startKubernetes(): Promise<KubernetesServer> {
     command: { program: findProgram('kube-apiserver'), args, cwd: dir },
     logFile: join(dir, 'apiserver.log'),
     isReady: async () =>
-      (await isPortOpen('127.0.0.1', port)) && kubectl('get', '--raw', '/readyz').then(Boolean, () => false),
+      (await probeListener('127.0.0.1', port)) === 'yes' &&
+      kubectl('get', '--raw', '/readyz').then(Boolean, () => false),
     cleanUp: etcd.stop,
   })
   return { ...server, dir, writeKubeconfig, kubectl }

@@ -30,16 +30,16 @@ import {
   withClientOf,
 } from './context.ts'
 import type { CommandOutput } from './output.ts'
+import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 
 const POLL_INTERVAL_MS = 500
 const WORKER_CHECK_INTERVAL_MS = 3_000
-/**
- * The timeout of a workflow query. A running worker answers a query quickly. Without a worker, the server would hold
- * the request for a long time.
- */
+/** The timeout of a workflow query. Without a worker, the server would hold the request for a long time. */
 const QUERY_TIMEOUT_MS = 5_000
 const NO_WORKER_HINT =
-  'No worker has picked up the run yet. Start holdfast up, or with a Temporal server of your own, holdfast worker'
+  'The run waits, because Temporal lists no worker. Start holdfast up, or with a Temporal server of your own, holdfast worker'
+const NO_ANSWER_HINT =
+  'The progress of the run is unknown, because the query for it got no answer in time. Still waiting'
 const INTERRUPT_SIGNALS = ['SIGINT', 'SIGTERM'] as const
 
 /**
@@ -172,8 +172,10 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
     // The first poll waits too, so that it does not compete with the start of the run.
     while (await Promise.race([delay(POLL_INTERVAL_MS, true, { signal: requests.signal }), stopped.promise])) {
       const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
-      if (view === 'no worker') output.settled(NO_WORKER_HINT)
-      else if (view?.decision?.kind === 'confirmation' && !hasEnded)
+      if (view === 'unanswered') {
+        const hint = await Promise.race([explainUnansweredQuery(handle, requests.signal), stopped.promise])
+        if (hint) output.settled(hint)
+      } else if (view?.decision?.kind === 'confirmation' && !hasEnded)
         await askForConfirmation(context, handle, view.decision)
       else if (view && !hasEnded) {
         if (view.decision && view.decision.expiresAt !== shownExpiry)
@@ -212,11 +214,18 @@ async function readFinalSteps(handle: WorkflowHandle): Promise<Pick<RunView, 'st
   return Array.isArray(steps) ? { steps } : undefined
 }
 
+async function explainUnansweredQuery({ client }: WorkflowHandle, signal: AbortSignal): Promise<string> {
+  // Imported lazily, because it loads the registry of the drivers.
+  const { probeWorkers } = await import('../temporal/task-queues.ts')
+  const probe = () => probeWorkers(client, client.options.namespace, CONTROL_QUEUE)
+  return (await client.connection.withAbortSignal(signal, probe)) === 'no' ? NO_WORKER_HINT : NO_ANSWER_HINT
+}
+
 /**
- * Queries the state of a run. Returns `'no worker'` if no worker answers, and undefined if the query is aborted or
+ * Queries the state of a run. Returns `'unanswered'` after a timeout, and undefined if the query is aborted or
  * fails otherwise.
  */
-async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promise<RunView | 'no worker' | undefined> {
+async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promise<RunView | 'unanswered' | undefined> {
   const { connection } = handle.client
   try {
     const query = () => connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.query(viewQuery))
@@ -224,7 +233,7 @@ async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promis
   } catch (error) {
     const { cause } = error as { cause?: unknown }
     return !signal.aborted && /no poller|deadline/i.test(`${messageOf(error)} ${messageOf(cause)}`)
-      ? 'no worker'
+      ? 'unanswered'
       : undefined
   }
 }

@@ -1,5 +1,5 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
-import { errors } from '../core/errors.ts'
+import { errors, type HoldfastError } from '../core/errors.ts'
 import { kindOfSchedule } from '../core/points/ids.ts'
 import { suggestName } from '../core/spelling.ts'
 import { ENTRY_RANGE_PATTERN } from '../core/wal/entry-ranges.ts'
@@ -44,9 +44,23 @@ export const getDrillConfig = ({ drills }: Pick<Config, 'drills'>, name: string)
  * Returns the configuration of a source.
  *
  * @throws NOT_FOUND if no source has this name.
+ * @throws STORE_UNREACHABLE instead if the name may be in an inventory that could not be read.
  */
-export const getSourceConfig = ({ sources }: Pick<Config, 'sources'>, name: string): SourceConfig =>
-  getConfigEntry('source', sources, name)
+export function getSourceConfig(config: Pick<Config, 'sources' | 'serverSources'>, name: string): SourceConfig {
+  const inventoryError = !Object.hasOwn(config.sources, name) && findInventoryError(config)
+  if (inventoryError) throw inventoryError
+  return getConfigEntry('source', config.sources, name)
+}
+
+/** Returns STORE_UNREACHABLE if the databases of a server source are unknown, so that `sources` is incomplete. */
+export function findInventoryError({ serverSources }: Pick<Config, 'serverSources'>): HoldfastError | undefined {
+  for (const [server, { problem }] of serverSources ?? [])
+    if (problem !== undefined)
+      return errors.storeUnreachable(`Cannot read the list of the databases of ${server}: ${problem}`, {
+        object: server,
+      })
+  return undefined
+}
 
 /** Returns the name and the configuration of each source that is on a PostgreSQL server. */
 export const listPostgresSources = ({ sources }: Pick<Config, 'sources'>) =>

@@ -189,7 +189,11 @@ export const ERRORS = {
     'no action is needed: the run copies the whole database from the primary instead',
   ),
   MIGRATION_FAILED: entry(false, EXIT.failed, "read the migration's output, and check whether the source was restored"),
-  WORKER_UNREACHABLE: entry(true, EXIT.unreachable, 'start a worker on that host: holdfast worker --roles host:<name>'),
+  WORKER_UNREACHABLE: entry(
+    true,
+    EXIT.unreachable,
+    'check the load of that host. If no worker runs there, start one: holdfast worker --roles host:<name>',
+  ),
   UNAUTHENTICATED: entry(
     false,
     EXIT.refused,

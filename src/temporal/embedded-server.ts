@@ -13,7 +13,7 @@ import { markerEnv, stopMarked } from '../util/process/find-processes.ts'
 import { startDaemon } from '../util/process/run.ts'
 import { findSandboxProblem, type SandboxProblem, sandboxed } from '../util/process/sandbox.ts'
 import { findListenerUid } from '../util/process/socket-owner.mjs'
-import { isPortOpen, until } from '../util/concurrency/wait.ts'
+import { probeListener, until } from '../util/concurrency/wait.ts'
 import { ensureTemporal } from '../util/programs/required-programs.ts'
 import { connectClient, parseLocalPort, type TemporalEndpoint } from '../util/network/temporal-connection.ts'
 import { readNotices, writeNotice } from './notices.ts'
@@ -223,7 +223,7 @@ function parseLoopbackPort(address: string): number {
 
 async function requireFreePort(port: number, next: string): Promise<void> {
   const object = `${LOOPBACK}:${port}`
-  if (await isPortOpen(LOOPBACK, port))
+  if ((await probeListener(LOOPBACK, port)) === 'yes')
     throw errors.busy(`Cannot start Temporal: another program listens on ${object}`, { object, next })
 }
 
@@ -236,14 +236,17 @@ async function connectWhenReady(
   void exited.then((error) => {
     failure = error
   })
+  const milestones = new Set<'listens' | 'answers'>()
   const connect = async () => {
     if (failure) throw failure
     // Another user may have taken the port first, and could then send tasks to the worker.
     const owner = findListenerUid(port)
     if (owner === undefined) return undefined
     if (owner !== process.getuid?.()) await requireFreePort(port, 'stop that program, and start holdfast up again')
+    milestones.add('listens')
     const client = await connectClient({ address, namespace }).catch(() => undefined)
     if (!client) return undefined
+    milestones.add('answers')
     try {
       await prepareNamespace(client)
       return client
@@ -253,7 +256,12 @@ async function connectWhenReady(
       return undefined
     }
   }
-  return until(connect, { timeoutMs: STARTUP_TIMEOUT_MS, label: `Temporal on ${address}`, signal })
+  return until(connect, {
+    timeoutMs: STARTUP_TIMEOUT_MS,
+    label: `Temporal on ${address}`,
+    signal,
+    getProgress: () => milestones.size,
+  })
 }
 
 async function prepareNamespace(client: Client): Promise<void> {

@@ -29,8 +29,8 @@ export async function listInstances(client: Client, config: Config, source?: str
     return { instances: instances.filter((instance) => source === undefined || instance.source === source), problems }
   } catch (cause) {
     if (!(cause instanceof WorkflowFailedError && cause.cause instanceof TimeoutFailure)) throw cause
-    throw errors.workerUnreachable('Cannot list the restored instances: no worker answered', {
-      next: 'start a worker: holdfast up, or holdfast worker',
+    throw errors.workerUnreachable('Cannot list the restored instances: no worker answered in time', {
+      next: 'try again. If no worker runs, start one: holdfast up, or holdfast worker',
       cause,
     })
   }

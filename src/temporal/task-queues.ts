@@ -7,6 +7,7 @@ import { listGroupServers } from '../config/nodes.ts'
 import { getTraits } from '../drivers/registry.ts'
 import { describeLandlock } from '../util/process/landlock.ts'
 import type { SandboxProblem } from '../util/process/sandbox.ts'
+import type { ProbeAnswer } from '../core/timeouts.ts'
 
 /** A task queue that the configuration requires. */
 interface RequiredQueue {
@@ -51,6 +52,9 @@ const ACTIVITY_QUEUE_TYPE = 2
  * Temporal lists a dead worker for five minutes.
  */
 const POLL_AGE_MS = 120_000
+const PROBE_TIMEOUT_MS = 5_000
+
+type QueueClient = Pick<Client, 'connection' | 'workflowService'>
 
 /** Returns the task queues that runs of this configuration need. */
 export function listRequiredQueues({ sources, failoverGroups }: Config): RequiredQueue[] {
@@ -85,7 +89,7 @@ function listWorkerQueues(config: Config): RequiredQueue[] {
  * Lists the processes that polled the queue in the last five minutes. A data worker polls as `<process> <name>` for
  * each of its names.
  */
-async function listWorkers({ workflowService }: Client, namespace: string, queue: string, now = Date.now()) {
+async function listWorkers({ workflowService }: QueueClient, namespace: string, queue: string, now = Date.now()) {
   const { pollers } = await workflowService.describeTaskQueue({
     namespace,
     taskQueue: { name: queue },
@@ -122,8 +126,18 @@ export async function listWorkerMachines(client: Client, host: string): Promise<
 const toMachineName = (processName: string): string => processName.replace(/^\d+@|\/.*/g, '')
 
 /** Counts the workers that polled the queue in the last two minutes. */
-export async function countWorkers(client: Client, namespace: string, queue: string): Promise<number> {
+export async function countWorkers(client: QueueClient, namespace: string, queue: string): Promise<number> {
   return (await listWorkers(client, namespace, queue)).filter(({ isAlive }) => isAlive).length
+}
+
+/** Probes whether a worker polled the queue in the last two minutes. Unknown if Temporal does not tell in time. */
+export function probeWorkers(client: QueueClient, namespace: string, queue: string): Promise<ProbeAnswer> {
+  return client.connection
+    .withDeadline(Date.now() + PROBE_TIMEOUT_MS, () => countWorkers(client, namespace, queue))
+    .then(
+      (count) => (count > 0 ? 'yes' : 'no'),
+      () => 'unknown',
+    )
 }
 
 /** Returns every queue of the configuration with its number of workers. */

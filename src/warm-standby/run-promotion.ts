@@ -2,13 +2,12 @@
  * Previews and performs the promotion of a warm standby. Nothing here needs the source, a repository or Temporal to
  * answer.
  */
-import { once } from 'node:events'
 import { rm } from 'node:fs/promises'
 import { getSourceConfig } from '../config/lookup.ts'
 import { runSourceChecks } from '../config/server-destination.ts'
 import type { Preview } from '../contract/decisions.ts'
 import type { WarmStandbyPromotion } from '../contract/warm-standby.ts'
-import { HoldfastError, amendError, errors, hasErrorCode, ignoreErrorCodes } from '../core/errors.ts'
+import { HoldfastError, amendError, errors, ignoreErrorCodes } from '../core/errors.ts'
 import { formatDuration, formatLocalTime, formatShortList, formatTimeSpan } from '../core/format.ts'
 import type { DriverContext } from '../core/progress.ts'
 import { choosePoint, findNewestPoint, chooseNamedPoint } from '../core/points/selection-rules.ts'
@@ -36,7 +35,7 @@ import {
   withStandbyLock,
 } from './standby-server.ts'
 import { findRebuildReason, findStandby } from './update-standby.ts'
-import { describeConnection, parseConnection, withClient, withDatabase } from '../postgres/connection/client.ts'
+import { describeConnection, parseConnection, withDatabase } from '../postgres/connection/client.ts'
 import { recordNote } from '../restore/record-repair.ts'
 import {
   type StandbyServices,
@@ -49,9 +48,9 @@ import {
 } from './configured-standby.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import type { Config } from '../config/schema.ts'
+import { describeSource, probeSource } from './probe-source.ts'
 
-/** How long a promotion waits for a source or a repository, which may have been lost. */
-const SOURCE_TIMEOUT_MS = 3_000
+/** How long a promotion waits for a repository, which may have been lost. */
 const REPOSITORY_TIMEOUT_SECONDS = 10
 
 /** The recovery point that a promotion has chosen. */
@@ -84,33 +83,6 @@ async function requireStandby(services: StandbyServices, context: StandbyContext
         : `restore the newest backup: holdfast restore ${source} --server ${settings.server} --into ${quoteShellArg(name)}`,
     },
   )
-}
-
-/**
- * Returns true if the source's server accepts or refuses a session, false if it is silent or down, and otherwise
- * undefined.
- */
-async function isSourceAnswering(services: StandbyServices, source: string): Promise<boolean | undefined> {
-  const signal = AbortSignal.timeout(SOURCE_TIMEOUT_MS)
-  const probe = async () =>
-    withClient(await services.liveConnection(source), { signal, isPooled: true }, async () => true)
-  const classify = (error: unknown) => {
-    // Only a server sends a SQLSTATE, and 57P03 means that it is starting or shutting down. Without the secret, nothing
-    // is known.
-    if (!hasErrorCode(error, 'SOURCE_UNREACHABLE', 'CANCELLED')) return undefined
-    const code = String(error.details['sqlstate'])
-    return /^\d\w{4}$/.test(code) && code !== '57P03'
-  }
-  return Promise.race([probe().catch(classify), once(signal, 'abort').then(() => false)])
-}
-
-function describeSource(source: string, isAnswering: boolean | undefined): string {
-  const unfenced = 'Holdfast cannot fence it'
-  if (isAnswering === undefined)
-    return `Whether ${source} still answers is unknown. ${unfenced}, so make sure that no application writes to it.`
-  return isAnswering
-    ? `THE SOURCE ${source} STILL ANSWERS. ${unfenced}, so stop its applications. Writes after the last applied backup stay only there.`
-    : `The source ${source} does not answer from here. ${unfenced}: if it returns, keep the applications away from it.`
 }
 
 async function chooseTarget(
@@ -178,17 +150,17 @@ export async function previewPromotion(
   named: string | undefined,
   driver: DriverContext,
 ) {
-  const answering = isSourceAnswering(services, source)
-  const context = await openStandbyContext(services, source, driver)
-  await preemptDrill(context)
-  const id = named === 'latest' ? undefined : named
-  const unfinished = await findResumablePromotion(context)
-  const { preview, ...plan } = unfinished
-    ? planResumption(context, unfinished, id)
-    : await planPromotion(services, context, id)
-  const sourceNote = describeSource(source, await answering)
-  preview.notes?.unshift(sourceNote)
-  return { ...plan, preview, sourceNote, maySourceAcceptWrites: (await answering) !== false }
+  const planning = (async () => {
+    const context = await openStandbyContext(services, source, driver)
+    await preemptDrill(context)
+    const id = named === 'latest' ? undefined : named
+    const unfinished = await findResumablePromotion(context)
+    return unfinished ? planResumption(context, unfinished, id) : planPromotion(services, context, id)
+  })()
+  const [plan, answer] = await Promise.all([planning, probeSource(() => services.liveConnection(source), planning)])
+  const sourceNote = describeSource(source, answer)
+  plan.preview.notes?.unshift(sourceNote)
+  return { ...plan, sourceNote, maySourceAcceptWrites: answer !== 'no' }
 }
 
 type PromotionPlan = { preview: Preview; target: PromotionTarget; warnings: Warning[] }

@@ -11,7 +11,7 @@ import { findProgram } from '../../scripts/toolbox/find.ts'
 import { freePort } from '../../scripts/toolbox/ports.ts'
 import { listMarkedPids } from '../../src/util/process/find-processes.ts'
 import { run } from '../../src/util/process/run.ts'
-import { isPortOpen } from '../../src/util/concurrency/wait.ts'
+import { probeListener } from '../../src/util/concurrency/wait.ts'
 import type { Overview } from '../../src/monitoring/status/health.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { answer, holdfast, inTerminal, refusal } from '../support/cli.ts'
@@ -172,7 +172,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
 
   it('leaves no Temporal server after SIGKILL', async () => {
     await up.stop('SIGKILL')
-    await expect.poll(() => isPortOpen('127.0.0.1', ports.temporal), WAIT).toBe(false)
+    await expect.poll(() => probeListener('127.0.0.1', ports.temporal), WAIT).toBe('no')
   })
 
   it('starts with the last valid configuration if the file is invalid, and prints a sign-in link to a terminal', async () => {
@@ -259,7 +259,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
   it('stops all servers at SIGINT', async () => {
     expect(await up.stop('SIGINT'), up.output()).toBe(0)
     expect(up.output().trim().split('\n')).toHaveLength(5)
-    for (const port of Object.values(ports)) expect(await isPortOpen('127.0.0.1', port)).toBe(false)
+    for (const port of Object.values(ports)) expect(await probeListener('127.0.0.1', port)).toBe('no')
   })
 
   it('sets a corrupt state file aside, and continues from the repository without it', async () => {

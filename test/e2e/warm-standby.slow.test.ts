@@ -82,7 +82,7 @@ describe('a warm standby', () => {
     await lab.primary.stop()
     const promoted = await lab.promote('shop')
     expect(promoted).toMatchObject({ recoveryPoint, database: 'shop', warnings: [{ id: 'source-shrank' }] })
-    expect(promoted.notes.join('\n')).toMatch(/does not answer.*cannot fence.*holdfast backup shop.*to go back/s)
+    expect(promoted.notes.join('\n')).toMatch(/refuses connections.*cannot fence.*holdfast backup shop.*to go back/s)
     expect(await lab.compare('shop', expected)).toEqual([])
   })
 

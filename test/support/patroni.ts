@@ -20,7 +20,7 @@ import {
 import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 import { startServer } from '../../scripts/toolbox/server.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
-import { isPortOpen, until } from '../../src/util/concurrency/wait.ts'
+import { probeListener, until } from '../../src/util/concurrency/wait.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { callPatroni } from '../../src/postgres/patroni/api.ts'
@@ -71,7 +71,7 @@ export async function startCluster(
     what: `etcd of ${name}`,
     command: { program: findProgram('etcd'), args: ['--data-dir', join(bed.dir, `${name}-etcd`), ...urls] },
     logFile: join(bed.dir, `${name}-etcd.log`),
-    isReady: () => isPortOpen('127.0.0.1', Number(new URL(client).port)),
+    isReady: async () => (await probeListener('127.0.0.1', Number(new URL(client).port))) === 'yes',
     cleanUp: async () => {},
   })
   bed.cleanup.add(() => etcd.stop())

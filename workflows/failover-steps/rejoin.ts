@@ -114,7 +114,8 @@ export async function awaitStreaming(
   primaryHost: string,
 ) {
   const { group, epoch } = plan
-  const result = await siteWorker(primaryHost, REJOIN_OPTIONS)
+  // The activity ends by itself once the standby stops catching up.
+  const result = await siteWorker(primaryHost, { ...REJOIN_OPTIONS, startToCloseTimeout: '24h' })
     .awaitStreaming({ group, epoch, ...sites }, sites.site)
     .catch(async (error: unknown) => {
       throw await explainStreamingFailure(error, plan, sites.site)

@@ -122,7 +122,7 @@ async function runOnDataWorker(host: string, options: ActivityOptions, name: str
     if (!canReschedule || (await control.hasOtherDataWorker({ host })))
       throw workflowFailure('WORKER_UNREACHABLE', `The data worker ${host} did not answer in the step ${name}`, {
         object: host,
-        next: 'start that worker with its scratch directory, then run the command again',
+        next: 'if that worker has stopped, start it with its scratch directory; then run the command again',
       })
     if (options.scheduleToCloseTimeout) return schedule()
   }

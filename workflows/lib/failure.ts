@@ -19,6 +19,7 @@ import {
   readFailureParts,
 } from '../../src/core/errors.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
+import { describeTimeout, formatWorkerAdvice } from '../../src/core/timeouts.ts'
 
 /**
  * Creates a non-retryable failure. Workflows must throw such a failure, because Temporal retries the workflow task
@@ -86,17 +87,13 @@ export function rootFailure(error: unknown): RootFailure {
     next,
     details: {},
   })
-  const worker = host ? `worker on the host ${host}` : 'worker'
-  // A schedule-to-start timeout means that no worker is running, so it gets its own error code.
-  if (cause instanceof TimeoutFailure && cause.timeoutType === 'SCHEDULE_TO_START') {
-    const next = ERRORS.WORKER_UNREACHABLE.next.replace('<name>', host ?? '<name>')
-    return { ...describe('WORKER_UNREACHABLE', `no ${worker} started the step ${step} in time`, next), host }
+  if (cause instanceof TimeoutFailure) {
+    const { code, reason, next } = describeTimeout(cause.timeoutType, step, host)
+    // Workflows rely on WORKER_UNREACHABLE to mean that the attempt has not started.
+    return cause.timeoutType === 'SCHEDULE_TO_START'
+      ? { ...describe(code, reason, next), host }
+      : describe(cause.name, reason, next)
   }
-  if (cause instanceof TimeoutFailure && cause.timeoutType === 'HEARTBEAT')
-    return describe(
-      cause.name,
-      `the ${worker} stopped answering in the step ${step}: it was killed, or its host is suspended or overloaded`,
-    )
   return describe(cause instanceof TemporalFailure ? cause.name : 'FAILED', messageOf(cause))
 }
 
@@ -127,8 +124,10 @@ export const tolerate =
  * Returns `code` if it is a Holdfast error code, and otherwise `fallback`. Temporal's own failures, such as timeouts,
  * have no Holdfast code.
  */
-export const toErrorCode = (code: string, fallback: ErrorCode): ErrorCode =>
-  code in ERRORS ? (code as ErrorCode) : fallback
+export const toErrorCode = (
+  code: string,
+  fallback: ErrorCode = code === 'TimeoutFailure' ? 'PROCESS_TIMEOUT' : 'UNEXPECTED',
+): ErrorCode => (code in ERRORS ? (code as ErrorCode) : fallback)
 
 /**
  * Extends a WORKER_UNREACHABLE error with the name of the affected source or group, and the host if known. Returns
@@ -144,9 +143,7 @@ export function explainMissingWorker(
 ): unknown {
   const { code, reason, details, host = expectedHost } = rootFailure(error)
   if (code !== 'WORKER_UNREACHABLE' || details.object !== undefined) return error
-  const next =
-    host &&
-    `start a worker there: holdfast worker --roles host:${host}; then start the run again${alternative ? `. ${alternative}` : ''}`
+  const next = host && `${formatWorkerAdvice(host)}; then start the run again${alternative ? `. ${alternative}` : ''}`
   return workflowFailure(code, `${subject}: ${reason}`, { object: host ?? subject, next })
 }
 

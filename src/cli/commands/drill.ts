@@ -136,7 +136,7 @@ function listDrills(context: CommandContext): Promise<void> {
     })
     const describeOpen = async (workflowId: string) => {
       const { view } = await describeRun(client, workflowId)
-      return { workflowId, progress: view ? formatRunPhase(view) : 'no worker answers' }
+      return { workflowId, progress: view ? formatRunPhase(view) : 'unknown' }
     }
     const open = await Promise.all((await listOpenDrills(client)).map(describeOpen))
     const rows = drills.map((entry) => {

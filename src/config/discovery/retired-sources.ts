@@ -10,6 +10,7 @@ import { getFormat } from '../../drivers/registry.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 import { name as nameSchema } from '../../util/settings/values.ts'
 import { withRepositoryTimeout } from '../select-readable-replica.ts'
+import { findInventoryError } from '../lookup.ts'
 
 /** A source that exists only in the repositories. */
 export interface RetiredSource {
@@ -23,6 +24,8 @@ export interface RetiredSource {
    * The repositories that have its recovery points, the one with the newest first. Those that did not answer come last.
    */
   repositories: string[]
+  /** Set if the source may instead be a live database in an unreadable inventory. It can be restored all the same. */
+  inventoryError?: HoldfastError
 }
 
 /** The workflows that accept a retired source. None of them needs the live source, or deletes a recovery point. */
@@ -61,8 +64,14 @@ export async function findRetiredSource(
       Date.parse(b.createdAt) - Date.parse(a.createdAt) || names.indexOf(a.repository) - names.indexOf(b.repository),
   )
   const repositories = [...found.map(({ repository }) => repository), ...silent]
+  const isDump = found[0] !== undefined && getFormat(found[0]) === 'dump'
   return {
-    retired: found[0] && { source, isDump: getFormat(found[0]) === 'dump', repositories },
+    retired: found[0] && {
+      source,
+      isDump,
+      repositories,
+      inventoryError: isDump ? findInventoryError(config) : undefined,
+    },
     isComplete: silent.length === 0,
   }
 }
@@ -100,16 +109,19 @@ export async function includeIfRetired(services: CatalogProvider, config: Config
   return retired ? addRetiredSource(config, retired) : config
 }
 
-/** Returns the names of the retired sources in a listing of all recovery points, sorted. */
-export const listRetiredSources = ({ sources }: Config, points: readonly PointSummary[]): string[] =>
-  [...new Set(points.map(({ source }) => source))].filter((source) => !Object.hasOwn(sources, source)).sort()
+/** Returns the names of the retired sources in a listing of all recovery points, sorted. Empty if that is unknown. */
+export const listRetiredSources = (config: Config, points: readonly PointSummary[]): string[] =>
+  findInventoryError(config)
+    ? []
+    : [...new Set(points.map(({ source }) => source))].filter((source) => !Object.hasOwn(config.sources, source)).sort()
 
 /** Returns the command that restores a retired source. */
 export const formatRetiredRestoreCommand = ({ source, isDump }: RetiredSource): string =>
   `holdfast restore ${source}${isDump ? '' : ' --offline --into FOLDER'}`
 
-/** Returns the INPUT_INVALID error for an operation that needs the settings or the live system of a retired source. */
+/** Returns the error for an operation that needs the settings or the live system of a retired source. */
 export const retiredSourceError = (retired: RetiredSource): HoldfastError =>
+  retired.inventoryError ??
   errors.inputInvalid(
     `${retired.source} is retired: it has recovery points, but this operation needs its entry in the configuration`,
     {

@@ -2,11 +2,10 @@
  * Turns each server source, which is an entry of `sources` with `allDatabases`, into one ordinary source per database.
  * Performs no I/O: the databases come from the inventory in the repository.
  */
-import { errors } from '../../core/errors.ts'
 import { appendDatabase } from '../../postgres/connection/conninfo.ts'
 import type { InventoryEntry } from '../../repository/catalog/database-inventory.ts'
 import { RESERVED_NAMES } from '../../repository/catalog/layout.ts'
-import { getMemberName, listSourceRepositories } from '../lookup.ts'
+import { findInventoryError, getMemberName, listSourceRepositories } from '../lookup.ts'
 import { type Config, isDump, type LogicalSourceConfig, type ServerSource, type SourceConfig } from '../schema.ts'
 import { globToRegExp } from '../../core/format.ts'
 
@@ -80,12 +79,9 @@ export function expandServerSources(config: Config, serverSources = config.serve
 }
 
 /** Throws STORE_UNREACHABLE if the databases of a server source are unknown, so that `sources` is incomplete. */
-export function requireInventories({ serverSources }: Config): void {
-  for (const [server, { problem }] of serverSources ?? [])
-    if (problem !== undefined)
-      throw errors.storeUnreachable(`Cannot read the list of the databases of ${server}: ${problem}`, {
-        object: server,
-      })
+export function requireInventories(config: Config): void {
+  const error = findInventoryError(config)
+  if (error) throw error
 }
 
 /** Returns true if a server source has found that the database of this source no longer exists. */

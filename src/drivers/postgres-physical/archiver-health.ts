@@ -155,7 +155,7 @@ function checkArchiverStatus(health: ArchiveHealth): SourcePreflightCheck {
   if (failing || health.stalledWal) {
     const problem = failing
       ? `${lastFailedWal} at ${lastFailedAt}`
-      : `${health.stalledWal} has waited for more than ${ARCHIVE_TIMEOUT_MS / 1000} s`
+      : `${health.stalledWal} has waited for more than ${ARCHIVE_TIMEOUT_MS / 1000} s without progress`
     const detail = `archiving fails: ${problem}; the last archived segment is ${lastArchivedWal ?? 'none'}`
     const next =
       "read the output of archive_command in the PostgreSQL log, then run the command manually as the server's OS user"
@@ -203,6 +203,8 @@ export function switchWalAndAwaitArchive(
         object: wal,
         next: archive.isStreamed ? 'see why the WAL is not streamed: holdfast status' : ARCHIVER_HINT,
       })
+    // The archiver may first have to work through older segments.
+    let backlogPosition = ''
     const isArchived = async () => {
       job.onProgress({ phase: `archive ${wal}` })
       if (archive.isStreamed) return archive.hasWal(wal)
@@ -210,6 +212,7 @@ export function switchWalAndAwaitArchive(
       // `last` is null if the last archived file is not a segment, such as a backup history file. Only the archive can
       // answer then.
       if ((last === null || last >= wal) && (await archive.hasWal(wal))) return true
+      if (last !== null && last < wal) backlogPosition = last
       const newFailures = failures - before.failures
       if (newFailures >= MAX_ARCHIVE_FAILURES)
         throw notArchivedError(`archive_command failed ${newFailures} times, most recently on ${failedWal}`)
@@ -220,6 +223,7 @@ export function switchWalAndAwaitArchive(
         timeoutMs: ARCHIVE_TIMEOUT_MS,
         everyMs: 200,
         label: `${wal} to be archived`,
+        getProgress: () => backlogPosition,
         signal: job.signal,
       })
     )

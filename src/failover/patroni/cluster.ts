@@ -7,7 +7,7 @@
 import { readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parse } from 'yaml'
-import { isPortOpen } from '../../util/concurrency/wait.ts'
+import { probeListener } from '../../util/concurrency/wait.ts'
 import { errors, hasErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
 import { parseJsonObject } from '../../util/network/http.ts'
 import {
@@ -42,9 +42,11 @@ export async function pauseForFence(node: PatroniSite): Promise<void> {
 }
 
 /** Returns true unless the node's REST API refuses connections. */
-export function isPatroniListening(node: PatroniNode): Promise<boolean> {
+export async function isPatroniListening(node: PatroniNode): Promise<boolean> {
   const { hostname, port, protocol } = new URL(getPatroniUrl(node))
-  return isPortOpen(hostname.replace(/^\[|\]$/g, ''), Number(port || (protocol === 'https:' ? 443 : 80)), true)
+  return (
+    (await probeListener(hostname.replace(/^\[|\]$/g, ''), Number(port || (protocol === 'https:' ? 443 : 80)))) !== 'no'
+  )
 }
 
 /** Runs patronictl. With `epoch`, an outdated run cannot. */

@@ -43,6 +43,7 @@ import { findDivergence, hasDiverged } from './divergence.ts'
 import { findUnexportedCopy, standbySignalPath } from './old-data-dir.ts'
 import { getRebuildPaths } from './progress-file.ts'
 import { demoteCluster, isPatroni } from '../patroni/cluster.ts'
+import { observeCatchUp } from './catch-up.ts'
 
 /**
  * Unmasks and starts a site that is already configured as a standby, after raising the settings that are too low.
@@ -340,7 +341,8 @@ async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> 
 /**
  * Waits until the standby streams through the group's slot and has received a new test row from the primary.
  *
- * @throws STANDBY_UNHEALTHY after `timeoutMs`, with the condition that was not met.
+ * @throws STANDBY_UNHEALTHY with the condition that was not met, after `timeoutMs` in which the standby came no closer
+ *   to the primary. The wait for the standby of a synchronous primary is not extended.
  */
 export async function awaitStreaming(
   primary: Site,
@@ -348,6 +350,7 @@ export async function awaitStreaming(
   { timeoutMs, epoch }: { timeoutMs: number; epoch: number },
 ) {
   const startedAt = performance.now()
+  const { getProgress, describe } = observeCatchUp(primary, standby)
   // Polls until `check` returns true. After a timeout, its last message or error becomes the reason of the failure.
   const awaitCondition = async (check: () => Promise<true | string>, failure: string) => {
     let reason = 'no answer yet'
@@ -356,10 +359,11 @@ export async function awaitStreaming(
       if (answer !== true) reason = answer
       return answer === true
     }
-    const remainingMs = Math.max(1_000, timeoutMs - (performance.now() - startedAt))
-    if (await becomesTrue(poll, { timeoutMs: remainingMs, everyMs: 50, label: 'the standby', signal: primary.signal }))
-      return
-    throw errors.standbyUnhealthy(`${failure}: ${reason}`, { object: standby.name })
+    if (await becomesTrue(poll, { timeoutMs, getProgress, label: 'the standby', signal: primary.signal })) return
+    throw errors.standbyUnhealthy(`${failure}: ${reason}; ${describe()}`, {
+      object: standby.name,
+      next: `read the PostgreSQL server log on ${standby.host}. If the standby is replaying WAL, wait and try again. If it cannot continue: holdfast standby rebuild <group>`,
+    })
   }
 
   const { slot } = primary.database

@@ -8,7 +8,7 @@ import { isLiteralSecret, resolveSecret } from '../../util/settings/secrets.ts'
 import { errors } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { withResponse } from '../../util/network/http.ts'
-import { isPortOpen } from '../../util/concurrency/wait.ts'
+import { probeListener } from '../../util/concurrency/wait.ts'
 import { formatSecret, formatTemplate } from '../runbook/shell.ts'
 import type { StepJob, StepType } from './step-type.ts'
 
@@ -23,7 +23,12 @@ export const httpStep: StepType<Step> = {
     if (step.undo) await resolveUrl(step.undo.url)
     if (step.precheck) return send(step, { method: 'GET', url: step.precheck }, job)
     const portNumber = Number(port || (protocol === 'https:' ? 443 : 80))
-    if (await isPortOpen(hostname.replace(/^\[|\]$/g, ''), portNumber)) return `${origin} accepts connections`
+    const answer = await probeListener(hostname.replace(/^\[|\]$/g, ''), portNumber)
+    if (answer === 'yes') return `${origin} accepts connections`
+    if (answer === 'unknown')
+      throw errors.checkFailed(`The connection to ${origin} timed out`, {
+        next: 'check that server, its load and the network',
+      })
     throw errors.checkFailed(`${origin} accepts no connection`, {
       next: 'start that server, or correct "url" of the step',
     })

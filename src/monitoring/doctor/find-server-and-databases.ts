@@ -18,7 +18,7 @@ import {
 import { addEnvironmentParameters } from '../../postgres/connection/connection-parameters.ts'
 import { OWN_DATABASE } from '../../postgres/server/list-databases.ts'
 import { detectProvider, type Provider } from '../../postgres/server/providers.ts'
-import { isPortOpen } from '../../util/concurrency/wait.ts'
+import { probeListener } from '../../util/concurrency/wait.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 
 interface FindServerOptions {
@@ -96,8 +96,8 @@ async function findLocalEndpoints(folders: readonly string[], port: string | und
       if (found !== undefined && (port === undefined || port === found)) sockets.push({ host, port: found })
     }
   const loopback = { host: '127.0.0.1', port: port ?? '5432' }
-  const isOpen = await isPortOpen(loopback.host, Number(loopback.port))
-  return [...sockets.toSorted((a, b) => Number(a.port) - Number(b.port)), ...(isOpen ? [loopback] : [])]
+  const isCandidate = (await probeListener(loopback.host, Number(loopback.port))) !== 'no'
+  return [...sockets.toSorted((a, b) => Number(a.port) - Number(b.port)), ...(isCandidate ? [loopback] : [])]
 }
 
 /**

@@ -7,7 +7,7 @@ import type { AuditRecord } from '../../core/records/audit-record.ts'
 import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
 import { isHomeOfChain } from '../../repository/catalog/audit-log.ts'
 import { createMissingRecordFinder } from '../status/missing-records.ts'
-import { isPortOpen } from '../../util/concurrency/wait.ts'
+import { probeListener } from '../../util/concurrency/wait.ts'
 import { createConnection, parseAddress } from '../../util/network/temporal-connection.ts'
 import { type AuditIntegrity, verifyAuditLogs } from './audit-integrity.ts'
 
@@ -37,7 +37,8 @@ export async function verifyRecords(services: RepositoryOpener, config: Config):
   const result: RecordCompleteness = { ...integrity, missingRecords: [] }
   // Temporal's client would retry a refused connection for ten seconds.
   const { host, port } = parseAddress(config.temporal.address)
-  if (!(await isPortOpen(host, port, true))) result.temporal = `Temporal at ${config.temporal.address} is not running.`
+  if ((await probeListener(host, port)) === 'no')
+    result.temporal = `Temporal at ${config.temporal.address} is not running.`
   for (const repository of Object.keys(config.repositories).filter((name) => !(name in result.unreachable)))
     try {
       const catalog = await services.catalog(repository)

@@ -6,7 +6,7 @@
  */
 import { readFile } from 'node:fs/promises'
 import { isIPv6 } from 'node:net'
-import { isPortOpen, until } from '../../util/concurrency/wait.ts'
+import { probeListener, until } from '../../util/concurrency/wait.ts'
 import { errors } from '../../core/errors.ts'
 import { parseJsonObject, readCaFile, requestText } from '../../util/network/http.ts'
 import type { NodeConfig, PatroniConfig } from './config.ts'
@@ -159,8 +159,9 @@ export async function listLostHosts(nodes: readonly PatroniNode[]): Promise<stri
     return []
 
   const lost: string[] = []
+  // A lost host is silent. The evidence is its expired membership.
   for (const { host, address, port = 5432 } of nodes.filter((node) => !answering.includes(node)))
-    if (!(await isPortOpen(address, port))) lost.push(host)
+    if ((await probeListener(address, port)) !== 'yes') lost.push(host)
   return lost
 }
 

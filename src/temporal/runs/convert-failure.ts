@@ -1,8 +1,10 @@
 /** Converts any error, including Temporal and gRPC errors, to the `Failure` that users see. */
 import {
+  ActivityFailure,
   ApplicationFailure,
   CancelledFailure,
   TerminatedFailure,
+  TimeoutFailure,
   WorkflowFailedError,
   WorkflowNotFoundError,
 } from '@temporalio/client'
@@ -16,6 +18,7 @@ import {
 } from '../../core/errors.ts'
 import { missingNamespace } from '../../util/network/temporal-connection.ts'
 import { type Failure, createFailure as failure } from './plain-failure.ts'
+import { describeTimeout } from '../../core/timeouts.ts'
 
 export type { Failure }
 
@@ -43,6 +46,13 @@ export function toFailure(error: unknown): Failure {
   if (rootCause instanceof CancelledFailure) return failure('CANCELLED', 'the run was cancelled')
   if (rootCause instanceof TerminatedFailure)
     return failure('CANCELLED', `the run was terminated: ${messageOf(rootCause)}`)
+  if (rootCause instanceof TimeoutFailure) {
+    const { code, reason, next } = describeTimeout(rootCause.timeoutType, findActivityType(error))
+    return failure(code, reason, { next })
+  }
+  // The reason of `AbortSignal.timeout`.
+  if (rootCause instanceof DOMException && rootCause.name === 'TimeoutError')
+    return failure('PROCESS_TIMEOUT', rootCause.message)
   const grpc = (rootCause as { code?: unknown } | undefined)?.code
   if (grpc === GRPC_UNAVAILABLE || grpc === GRPC_DEADLINE_EXCEEDED)
     return failure('TEMPORAL_UNREACHABLE', `Temporal does not answer: ${messageOf(rootCause)}`)
@@ -58,6 +68,11 @@ function findRootCause(error: unknown): unknown {
     current instanceof ApplicationFailure || current instanceof HoldfastError || current instanceof CancelledFailure
   while (current instanceof Error && !isRoot() && current.cause instanceof Error) current = current.cause
   return current
+}
+
+function findActivityType(error: unknown): string | undefined {
+  if (error instanceof ActivityFailure) return error.activityType
+  return error instanceof Error ? findActivityType(error.cause) : undefined
 }
 
 function isErrorCode(type: string | null | undefined): type is ErrorCode {

@@ -5,7 +5,7 @@ import { hostOfQueue, isDataWorker } from '../../contract/queues-and-roles.ts'
 import { toRestoreScope } from '../../contract/restore-scope.ts'
 import { formatOfflineAdvice } from '../../core/shell.ts'
 
-/** Workers accept every task immediately, so a task that has waited for this long has no worker. */
+/** Workers accept every task immediately, so after this long the worker is missing or overloaded. */
 const MAX_START_DELAY_MS = 10_000
 /** The numeric value of the enum member PENDING_ACTIVITY_STATE_SCHEDULED in Temporal's API. */
 const SCHEDULED = 1
@@ -42,7 +42,7 @@ export async function describeMissingWorkers(handle: WorkflowHandle, now = Date.
     .filter((host) => !isDataWorker(host))
     .map(
       (host) =>
-        `Waiting for a worker on the host ${host}. Start it there: holdfast worker --roles host:${host}${alternative}`,
+        `Waiting for a worker on the host ${host}. If none runs there, start it: holdfast worker --roles host:${host}${alternative}`,
     )
 }
 

@@ -4,6 +4,7 @@ import { connect } from 'node:net'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { asPolling } from './watchdog.ts'
+import type { ProbeAnswer } from '../../core/timeouts.ts'
 
 /** Options of `until` and `becomesTrue`. */
 interface UntilOptions {
@@ -13,20 +14,22 @@ interface UntilOptions {
   /** A description of the awaited condition. It completes the timeout message "waited 5 s for …". */
   label: string
   signal?: AbortSignal
+  /** Called after each unsuccessful check. Whenever its result changes, `timeoutMs` starts again. */
+  getProgress?(): number | string
 }
 
 /**
  * Polls `check` until it returns a value other than undefined or false, and returns that value. An error from `check`
  * is rethrown, not retried.
  *
- * @throws PROCESS_TIMEOUT after `timeoutMs`, even if `check` hangs.
+ * @throws PROCESS_TIMEOUT after `timeoutMs` without progress, even if `check` hangs.
  * @throws CANCELLED if the signal is aborted.
  */
 export async function until<T>(
   check: () => Promise<T | undefined | false> | T | undefined | false,
   options: UntilOptions,
 ): Promise<T> {
-  const { timeoutMs, everyMs = 50, label, signal } = options
+  const { timeoutMs, everyMs = 50, label, signal, getProgress } = options
   const ended = new AbortController()
   const { promise: interrupted, reject } = Promise.withResolvers<never>()
   const timer = setTimeout(
@@ -38,10 +41,14 @@ export async function until<T>(
   if (signal?.aborted) cancel()
   signal?.addEventListener('abort', cancel, { once: true })
   try {
+    let progress = getProgress?.()
     for (;;) {
       if (signal?.aborted) await interrupted
       const found = await Promise.race([asPolling(check), interrupted])
       if (found !== undefined && found !== false) return found
+      const previous = progress
+      progress = getProgress?.()
+      if (progress !== previous) timer.refresh()
       await Promise.race([delay(everyMs, undefined, { signal: ended.signal }), interrupted])
     }
   } finally {
@@ -61,17 +68,14 @@ export async function becomesTrue(check: () => Promise<boolean>, options: UntilO
   })
 }
 
-/**
- * Returns true if a TCP connection succeeds within two seconds, and `ifSilent` if it neither succeeds nor fails in that
- * time.
- */
-export async function isPortOpen(host: string, port: number, ifSilent = false): Promise<boolean> {
+/** Probes whether a TCP connection succeeds. The answer is unknown if it neither succeeds nor fails in two seconds. */
+export async function probeListener(host: string, port: number): Promise<ProbeAnswer> {
   const socket = connect({ host, port })
   try {
     await once(socket, 'connect', { signal: AbortSignal.timeout(2_000) })
-    return true
+    return 'yes'
   } catch (error) {
-    return ifSilent && (error as Error).name === 'AbortError'
+    return (error as Error).name === 'AbortError' ? 'unknown' : 'no'
   } finally {
     socket.destroy()
   }

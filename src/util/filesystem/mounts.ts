@@ -5,7 +5,7 @@
  * process asks first.
  */
 import { spawn } from 'node:child_process'
-import { readFile } from 'node:fs/promises'
+import { readFile, readlink } from 'node:fs/promises'
 import type { Socket } from 'node:net'
 import { resolve } from 'node:path'
 import { text } from 'node:stream/consumers'
@@ -25,6 +25,8 @@ const REMOTE_TYPE = /^(fuse(blk|\.|$)|nfs4?$|cifs|smb|ceph|lustre|9p|afs|virtiof
 const PROBE_TIMEOUT_MS = 10_000
 /** How long an answer is reused. */
 const CACHE_MS = 1_000
+/** The number of symbolic links that Linux follows in one path. See path_resolution(7). */
+const MAX_LINKS = 40
 
 /** Lists all mounts. See proc_pid_mountinfo(5). */
 export async function readMountTable(): Promise<Mount[]> {
@@ -74,13 +76,32 @@ function probe(mounts: readonly Mount[], program: string, ...args: string[]): Pr
 const isSilent = async (mounts: readonly Mount[], { path }: Mount): Promise<boolean> =>
   (await probe(mounts, 'stat', '--file-system', '--', path)) === undefined
 
+/** Follows `path` and its symbolic links, and returns true just before it would touch a network file system. */
+async function crossesRemoteMount(mounts: readonly Mount[], path: string): Promise<boolean> {
+  const names = resolve(path).split('/')
+  let folder = '/'
+  for (let links = 0; names.length > 0 && links <= MAX_LINKS; ) {
+    const entry = resolve(folder, names.shift() ?? '')
+    const mount = findMount(mounts, entry)
+    if (mount && isRemote(mount)) return true
+    const target = await readlink(entry).catch(() => undefined)
+    if (target === undefined) folder = entry
+    else {
+      links += 1
+      names.unshift(...target.split('/'))
+      if (target.startsWith('/')) folder = '/'
+    }
+  }
+  return false
+}
+
 /**
- * Describes the file system of `path`, which need not exist. Starts no process on a machine without network file
- * systems.
+ * Describes the file system of `path`, which need not exist. A path that crosses only local file systems needs no child
+ * process and has no timeout, so it is never `silent`.
  */
 export async function inspectFileSystem(path: string): Promise<'local' | 'remote' | 'silent'> {
   const mounts = await readMountTable()
-  if (!mounts.some(isRemote)) return 'local'
+  if (!mounts.some(isRemote) || !(await crossesRemoteMount(mounts, path))) return 'local'
   const resolved = await probe(mounts, 'realpath', '--canonicalize-missing', '--', resolve(path))
   if (resolved === undefined) return 'silent'
   const mount = findMount(mounts, resolved.slice(0, -1))
@@ -99,7 +120,7 @@ export async function listSilentMounts(root: string, filter: (path: string) => b
 export const silentMountError = (path: string, code: ErrorCode): HoldfastError =>
   new HoldfastError(code, `The file system of ${path} does not answer`, {
     object: path,
-    next: 'check the server of that mount, or detach the mount with umount --lazy',
+    next: 'check the server of that mount and the load of this machine. If the server is lost, detach the mount with umount --lazy',
     retryable: false,
   })
 

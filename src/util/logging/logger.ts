@@ -1,12 +1,13 @@
 /** Structured JSON logging to stderr. stdout is reserved for the output of commands. */
 import { type DestinationStream, type Logger, type LoggerOptions, pino } from 'pino'
 import { redact } from './redaction.ts'
+import { limitRepeats } from './limit-repeats.ts'
 
 export type { Logger } from 'pino'
 
 /**
  * Creates a logger that passes each line to `write`, after redacting secrets from all fields, messages and stack
- * traces.
+ * traces. Repeated warnings and errors are limited.
  */
 export function createLogger(write: (line: string) => void, level = 'info'): Logger {
   const options: LoggerOptions = {
@@ -16,7 +17,7 @@ export function createLogger(write: (line: string) => void, level = 'info'): Log
     formatters: { level: (label) => ({ level: label }) },
     errorKey: 'error',
   }
-  const destination: DestinationStream = { write: (line) => write(redact(line)) }
+  const destination: DestinationStream = { write: limitRepeats((line) => write(redact(line))) }
   return pino(options, destination)
 }
 

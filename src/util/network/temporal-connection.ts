@@ -14,10 +14,14 @@ import { until } from '../concurrency/wait.ts'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { callPeer, probePort } from './circuit-breaker.ts'
 import { findListenerUid } from '../process/socket-owner.mjs'
+import type { ProbeAnswer } from '../../core/timeouts.ts'
 
 /** gRPC status codes. */
 const CANCELLED = 1
 const NOT_FOUND = 5
+const UNAVAILABLE = 14
+
+const MISSING_NAMESPACE = /Namespace (\S+) is not found/
 
 /**
  * By default, gRPC shares sockets within a process, so a new connection would wait for the backoff of an attempt from
@@ -53,7 +57,9 @@ export async function connectClient(
 ): Promise<Client> {
   const settings = connectionSettings(address, standby)
   try {
-    return new Client({ connection: await openConnection(settings, signal), namespace })
+    const interceptors = [confirmMissingNamespace(() => probeNamespace(connection, namespace))]
+    const connection: Connection = await openConnection({ ...settings, interceptors }, signal)
+    return new Client({ connection, namespace })
   } catch (cause) {
     throw temporalUnreachableError(address, cause, standby)
   }
@@ -86,7 +92,7 @@ export async function openConnection(options: ConnectionOptions, signal?: AbortS
     ...options,
     connectTimeout: CONNECT_TIMEOUT_MS,
     channelArgs: CHANNEL_OPTIONS,
-    interceptors: [retryUntilClosed],
+    interceptors: [retryUntilClosed, ...(options.interceptors ?? [])],
   })
   signal?.addEventListener('abort', () => void connection.close().catch(() => {}), { once: true })
   // After a failure, `Connection.connect` would leave a channel that reconnects forever.
@@ -112,6 +118,43 @@ const retryUntilClosed: Interceptor = (options, nextCall) =>
       return createCancelledCall(messageOf(error))
     }
   })
+
+/** Probes whether a namespace exists. Unlike other calls, DescribeNamespace does not depend on the server's cache. */
+const probeNamespace = (connection: Connection, namespace: string): Promise<ProbeAnswer> =>
+  connection
+    .withDeadline(Date.now() + CONNECT_TIMEOUT_MS, () => connection.workflowService.describeNamespace({ namespace }))
+    .then(
+      () => 'yes',
+      (error: unknown) => (missingNamespace(error) ? 'no' : 'unknown'),
+    )
+
+/**
+ * Temporal also answers "namespace not found" if it could not load the namespace into its cache in time. Unless `probe`
+ * confirms that answer, the call gets the status UNAVAILABLE, and so is retried.
+ *
+ * @see https://github.com/temporalio/temporal/blob/main/common/namespace/nsregistry/registry.go
+ */
+function confirmMissingNamespace(probe: () => Promise<ProbeAnswer>): Interceptor {
+  return (options, nextCall) => {
+    const call = nextCall(options) as ReturnType<Interceptor>
+    if (options.method_definition.path.endsWith('/DescribeNamespace')) return call
+    const start = call.start.bind(call)
+    call.start = (metadata, listener) =>
+      start(metadata, {
+        onReceiveMetadata: (headers) => listener?.onReceiveMetadata?.(headers),
+        onReceiveMessage: (message) => listener?.onReceiveMessage?.(message),
+        async onReceiveStatus(status) {
+          const isUnconfirmed =
+            status.code === NOT_FOUND && MISSING_NAMESPACE.test(status.details) && (await probe()) !== 'no'
+          if (!isUnconfirmed) return listener?.onReceiveStatus?.(status)
+          // The SDK would find the original error in this trailer.
+          status.metadata.remove('grpc-status-details-bin')
+          listener?.onReceiveStatus?.({ ...status, code: UNAVAILABLE, details: 'it has not loaded the namespace' })
+        },
+      })
+    return call
+  }
+}
 
 function createCancelledCall(details: string): GrpcCall {
   const ignore = () => {}
@@ -205,8 +248,8 @@ export function temporalUnreachableError(
     })
   const port = parseLocalPort(address)
   const uid = process.getuid?.()
-  const owner = port && uid ? (findListenerUid(port) ?? uid) : uid
-  if (owner !== uid) {
+  const owner = port && findListenerUid(port)
+  if (uid && owner !== undefined && owner !== uid) {
     const hint = `It runs as another user (ID ${owner}), and holdfast up accepts only its own user and root`
     const next = 'run this command as that user, or with sudo'
     return errors.temporalUnreachable(`${message}. ${hint}`, {
@@ -215,6 +258,12 @@ export function temporalUnreachableError(
       cause,
     })
   }
+  if (owner !== undefined)
+    return errors.temporalUnreachable(message, {
+      object: address,
+      next: 'a program listens there, so check the load of this machine and the log of Temporal, then try again',
+      cause,
+    })
   return errors.temporalUnreachable(message, {
     object: address,
     next: port
@@ -238,7 +287,7 @@ export function missingNamespace(error: unknown): HoldfastError | undefined {
 function parseMissingNamespace(error: unknown): string | undefined {
   // Read the message, because the errors of a NativeConnection have empty `details`.
   if (isGrpcServiceError(error))
-    return error.code === NOT_FOUND ? /Namespace (\S+) is not found/.exec(error.message)?.[1] : undefined
+    return error.code === NOT_FOUND ? MISSING_NAMESPACE.exec(error.message)?.[1] : undefined
   // A worker's error is not a gRPC error, and includes the status code only in its message.
   return /^Namespace (\S+) was not found .*code: NotFound/.exec(messageOf(error))?.[1]
 }

@@ -8,7 +8,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { errors } from '../../core/errors.ts'
 import { ifMissing } from '../filesystem/missing-files.ts'
 import { DENIED, listPids, processExists, readAsOwners, readOwner, readProc, readStatus, sendSignal } from './procfs.ts'
-import { until } from '../concurrency/wait.ts'
+import { mapConcurrently } from '../concurrency/parallel.ts'
 
 /** A process that was found by its working directory. */
 interface FolderProcess {
@@ -23,6 +23,8 @@ interface FolderProcess {
  */
 const SCANS = 10
 const SCAN_PAUSE_MS = 200
+const EXIT_POLL_MS = 50
+const KILL_TIMEOUT_MS = 30_000
 
 /**
  * Lists the running processes whose working directory is `folder` or a subdirectory. Zombie processes are ignored.
@@ -175,16 +177,23 @@ export async function stopProcessesIn(folder: string, graceMs = 5_000): Promise<
  * error.
  */
 async function stopProcesses(listTargets: () => Promise<number[]>, graceMs: number, label: string): Promise<void> {
-  const signalTargets = async (signal: NodeJS.Signals) => {
-    for (const pid of await listTargets()) sendSignal(pid, signal)
+  for (const pid of await listTargets()) sendSignal(pid, 'SIGTERM')
+  const graceEndsAt = performance.now() + graceMs
+  let killedAt: number | undefined
+  for (;;) {
+    // A scan can take long on a busy machine. Only a scan that began after the timeout shows that a process outlived it.
+    const scannedAt = performance.now()
+    const pids = await listTargets()
+    if (pids.length === 0) return
+    if (killedAt !== undefined && scannedAt - killedAt > KILL_TIMEOUT_MS)
+      throw errors.processTimeout(`waited ${KILL_TIMEOUT_MS / 1000} s for ${label} after SIGKILL`, { object: label })
+    if (performance.now() >= graceEndsAt) {
+      // Signal on every poll, because a process may fork between the scan and the signal.
+      for (const pid of pids) sendSignal(pid, 'SIGKILL')
+      killedAt ??= performance.now()
+    }
+    await delay(EXIT_POLL_MS)
   }
-  const haveExited = async () => (await listTargets()).length === 0
-  // Signal on every poll, because a process may fork between the scan and the signal.
-  const kill = () => signalTargets('SIGKILL').then(haveExited)
-  await signalTargets('SIGTERM')
-  await until(haveExited, { timeoutMs: graceMs, label }).catch(() =>
-    until(kill, { timeoutMs: 30_000, label: `${label} after SIGKILL` }),
-  )
 }
 
 /** Returns the environment that marks a command and all its descendants, so that `stopMarked` can find them. */
@@ -207,16 +216,16 @@ export async function listMarkedPids(mark: string): Promise<number[]> {
   const marker = `HOLDFAST_MARK=${mark}`
   const found: number[] = []
   const denied: number[] = []
-  for (const pid of await listPids()) {
+  await mapConcurrently(await listPids(), async (pid) => {
     const environment = await readProc(readFile(`/proc/${pid}/environ`, 'utf8'))
     if (environment === DENIED) denied.push(pid)
     else if (environment?.split('\0').includes(marker)) found.push(pid)
-  }
+  })
   const { records } = await readAsOwners(denied, 'grep', (pids) => [
     '-lZzxF',
     '--',
     marker,
     ...pids.map((pid) => `/proc/${pid}/environ`),
   ])
-  return [...found, ...records.map((path) => Number(path.split('/')[2]))]
+  return [...found, ...records.map((path) => Number(path.split('/')[2]))].sort((a, b) => a - b)
 }

@@ -9,6 +9,7 @@
 import { execFile } from 'node:child_process'
 import { readdir, readFile, stat } from 'node:fs/promises'
 import { requireProgram } from './command.ts'
+import { mapConcurrently } from '../concurrency/parallel.ts'
 
 /** Sentinel value that `readProc` returns if a /proc entry exists but permission to read it is denied. */
 export const DENIED = Symbol('denied')
@@ -64,11 +65,11 @@ export interface MappedFiles {
 export async function listMappedFiles(): Promise<MappedFiles> {
   const inodes = new Set<bigint>()
   const listedAt = Date.now()
-  for (const pid of await listPids()) {
+  await mapConcurrently(await listPids(), async (pid) => {
     const maps = await readProc(readFile(`/proc/${pid}/maps`, 'latin1'))
     if (typeof maps === 'string')
       for (const [, inode = 0] of maps.matchAll(/^\S+ .w.s \S+ \S+ (\d+)/gm)) inodes.add(BigInt(inode))
-  }
+  })
   return { inodes, listedAt }
 }
 

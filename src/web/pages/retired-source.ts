@@ -39,7 +39,7 @@ export function retiredSourcePage(
   { page }: PointQuery,
   context: FormContext,
 ) {
-  const { source, isDump } = retired
+  const { source, isDump, inventoryError } = retired
   const path = sourcePagePath(source)
   const canRestore = isDump && hasRole(context.person, roleToStart('restore'))
   const renderRow = (point: LocatedPoint) => [
@@ -66,13 +66,15 @@ export function retiredSourcePage(
   )
   const heading = pageHeading(source, {
     parent: ['Sources', '/'],
-    status: badge('neutral', 'Retired'),
+    status: badge('neutral', inventoryError ? 'Unknown' : 'Retired'),
     description: plural(points.length, 'recovery point'),
     actions: canRestore
       ? linkButton('Restore', `${path}/restore`, 'primary')
       : commandSnippet(formatRetiredRestoreCommand(retired)),
   })
-  const explanation = html`<p>This source is no longer in the configuration. It gets no new backups, and its recovery points are not pruned.</p>`
+  const explanation = inventoryError
+    ? html`<p>Whether this source still gets backups is unknown. ${inventoryError.message}</p>`
+    : html`<p>This source is no longer in the configuration. It gets no new backups, and its recovery points are not pruned.</p>`
   const main = html`!${heading}!${notice('neutral', undefined, explanation)}<div id="points">!${panel('Recovery points', table + pager)}</div>`
   return renderPage({ section: 'sources', title: source, at: context.once, person: context.person }, main)
 }

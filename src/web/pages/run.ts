@@ -84,7 +84,7 @@ export function runPage(
       notice(
         'neutral',
         undefined,
-        html`<p>The steps of this run are unknown, because no worker responds: ${viewProblem ?? ''}</p>`,
+        html`<p>The steps of this run are unknown, because the query for them failed: ${viewProblem ?? ''}</p>`,
       ),
     isWorking && view && renderProgress(run),
     renderResult(run, status[0], renderRestoreResult(run, context)),

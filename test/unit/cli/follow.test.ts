@@ -1,6 +1,6 @@
 /** Tests the end of `holdfast run follow` with a fake run that answers queries in a fixed order. */
 import type { WorkflowHandle } from '@temporalio/client'
-import { expect, test } from 'vitest'
+import { expect, test, vi } from 'vitest'
 import type { CommandContext } from '../../../src/cli/context.ts'
 import { followRun } from '../../../src/cli/follow.ts'
 import { createOutput } from '../../../src/cli/output.ts'
@@ -36,4 +36,18 @@ test('prints the final steps even if the run ends between two polls', async () =
   const context = { output: createOutput(false, streams) } as CommandContext
   expect(await followRun(context, runThatEnds())).toBe('a point')
   expect(streams.stderr).toBe('Progress: Backup\n  done     Backup 0.2 s\n')
+})
+
+test.each([
+  ['lists a worker', async () => ({ pollers: [{ lastAccessTime: { seconds: Date.now() / 1000 } }] }), false],
+  ['times out too', () => Promise.reject(new Error('Deadline exceeded')), false],
+  ['lists no worker', async () => ({ pollers: [] }), true],
+])('after a query timeout, the advice depends on Temporal, which %s', async (_, describeTaskQueue, isAdvised) => {
+  const run = runThatEnds()
+  Object.assign(run.client, { options: { namespace: 'default' }, workflowService: { describeTaskQueue } })
+  vi.spyOn(run, 'query').mockRejectedValueOnce(new Error('Deadline exceeded'))
+  const streams = catchStreams()
+  await followRun({ output: createOutput(false, streams) } as CommandContext, run)
+  expect(streams.stderr.includes('Start holdfast up')).toBe(isAdvised)
+  expect(streams.stderr.includes('is unknown')).toBe(!isAdvised)
 })

@@ -1,4 +1,4 @@
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { createLogger } from '../../../../src/util/logging/logger.ts'
 import { hideSecret } from '../../../../src/util/logging/redaction.ts'
 import { run } from '../../../../src/util/process/run.ts'
@@ -19,6 +19,22 @@ describe('the logger', () => {
       msg: 'taken',
       time: expect.stringMatching(/^\d{4}-.*Z$/),
     })
+  })
+
+  it('limits a repeated error, but no other line, and counts the omitted lines', () => {
+    const now = vi.spyOn(performance, 'now').mockReturnValue(0)
+    onTestFinished(() => now.mockRestore())
+    const { log, written } = lines()
+    for (let attempt = 0; attempt < 100; attempt++) log.error({ attempt }, `poll retried ${attempt} times`)
+    expect(written.splice(0)).toHaveLength(5)
+    for (let index = 0; index < 10; index++) {
+      log.error({ source: `db${index}` }, 'failed')
+      log.info('taken')
+    }
+    expect(written.splice(0)).toHaveLength(20)
+    now.mockReturnValue(600_000)
+    log.error({ attempt: 100 }, 'poll retried 100 times')
+    expect(JSON.parse(written.join(''))).toMatchObject({ omittedRepeats: 95 })
   })
 
   it('redacts a registered secret in every field', () => {

@@ -13,3 +13,13 @@ test("the advice names the failover group of the activity's input", async () => 
     message: expect.stringMatching(/holdfast standby rebuild shop$/),
   })
 })
+
+test.each([
+  ['PROCESS_TIMEOUT', new DOMException('timed out', 'TimeoutError')],
+  ['TEMPORAL_UNREACHABLE', Object.assign(new Error('Deadline exceeded'), { code: 4 })],
+  ['UNEXPECTED', new TypeError('not a function')],
+])('an error of a library becomes %s: %s', async (type, error) => {
+  const execute = () => new ErrorInterceptor().execute({ args: [], headers: {} }, () => Promise.reject(error))
+  const context = { cancellationSignal: new AbortController().signal } as Context
+  await expect(asyncLocalStorage.run(context, execute)).rejects.toMatchObject({ type, nonRetryable: false })
+})

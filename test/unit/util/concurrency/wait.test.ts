@@ -1,4 +1,4 @@
-import { describe, expect, it } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { until } from '../../../../src/util/concurrency/wait.ts'
 
 describe('until', () => {
@@ -13,6 +13,20 @@ describe('until', () => {
     await expect(
       until(() => new Promise<never>(() => {}), { timeoutMs: 50, label: 'a miracle' }),
     ).rejects.toMatchObject(failure)
+  })
+
+  it('waits while there is progress, and times out once it ends', async () => {
+    vi.useFakeTimers({ toFake: ['setTimeout', 'clearTimeout'] })
+    onTestFinished(() => void vi.useRealTimers())
+    let checks = 0
+    const check = () => {
+      checks += 1
+      vi.advanceTimersByTime(600)
+      return false
+    }
+    const waiting = until(check, { timeoutMs: 1_000, everyMs: 0, label: 'x', getProgress: () => Math.min(checks, 10) })
+    await expect(waiting).rejects.toMatchObject({ code: 'PROCESS_TIMEOUT' })
+    expect(checks).toBe(12)
   })
 
   it('rejects if the check throws or the signal is aborted', async () => {

@@ -4,7 +4,7 @@ import { WorkflowFailedError } from '@temporalio/client'
 import { expect, test } from 'vitest'
 import { formatOfflineAdvice } from '../../../../src/core/shell.ts'
 import { toFailure } from '../../../../src/temporal/runs/convert-failure.ts'
-import { explainMissingWorker, recordFailedHost } from '../../../../workflows/lib/failure.ts'
+import { explainMissingWorker, recordFailedHost, rootFailure, toErrorCode } from '../../../../workflows/lib/failure.ts'
 
 const timedOut = (type: TimeoutType) => {
   const cause = new TimeoutFailure(`activity ${type} timeout`, undefined, type)
@@ -18,7 +18,7 @@ test('a schedule-to-start timeout names the host or source, and the command to s
     code: 'WORKER_UNREACHABLE',
     message: 'shop: no worker started the step readTargetFingerprint in time',
     object: 'db-east',
-    next: 'start a worker there: holdfast worker --roles host:db-east; then start the run again',
+    next: 'check the load of that host. If no worker runs there, start one: holdfast worker --roles host:db-east; then start the run again',
     exitCode: 8,
   })
   const inChild = new ChildWorkflowFailure(
@@ -54,4 +54,16 @@ test('does not wrap an already explained error again', () => {
 test('returns other timeouts and errors unchanged', () => {
   for (const error of [timedOut('HEARTBEAT'), timedOut('START_TO_CLOSE'), new Error('away')])
     expect(explainMissingWorker(error, 'shop')).toBe(error)
+})
+
+test.each([
+  ['HEARTBEAT', 'WORKER_UNREACHABLE'],
+  ['START_TO_CLOSE', 'PROCESS_TIMEOUT'],
+] as const)('a %s timeout names the step, and is not reported as a bug', (type, code) => {
+  expect(shown(timedOut(type))).toMatchObject({
+    code,
+    message: expect.stringContaining('readTargetFingerprint'),
+    next: expect.stringContaining('load'),
+  })
+  expect(toErrorCode(rootFailure(timedOut(type)).code)).toBe('PROCESS_TIMEOUT')
 })
