@@ -14,6 +14,7 @@ import { plural } from '../../core/format.ts'
 import { listMissingObjectKeys } from '../../repository/catalog/layout.ts'
 import { type CommandContext, withServices } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
+import { formatRepairCommand } from '../../contract/repository-check.ts'
 
 /** Registers the `audit` commands. */
 export function addAuditCommands(program: CliCommand): void {
@@ -62,7 +63,7 @@ function describeLoss([repository, missing]: [string, MissingRecords[]]): string
     ...keys.map((key) => `PROBLEM ${repository}: ${key} is missing or invalid, and has no signed deletion`),
     missing[0]?.canUndelete
       ? `To recover hidden objects: ${formatUndeleteCommand(repository)}`
-      : 'To recover them, copy the files back from a replica or a snapshot of the storage.',
+      : `To recover them, copy the files back from a snapshot of the storage, or from a replica: ${formatRepairCommand(repository)}`,
     `If the loss is permanent: holdfast accept missing-records ${repository} --confirm ${computeFingerprint(missing)} --reason "…"`,
   ]
 }

@@ -12,11 +12,19 @@ const DAY_MS = 86_400_000
 const MONTH_MS = 30 * DAY_MS
 
 // These are rounded results of `npm run bench -- --only year`.
-/** A backup with its later deletion and their audit records. Most of the bytes are listings. */
-const PER_BACKUP = { requests: 70, downloadBytes: 1.5e6 }
-const PER_MINUTE_AT_REST = { requests: 2, downloadBytes: 250e3 }
+/** The requests and the listings of a backup with its later deletion, and the objects that it stores. */
+const PER_BACKUP = { requests: 80, listings: 4, objects: 7 }
+const REQUESTS_PER_MINUTE_AT_REST = 2
+const BYTES_PER_LISTED_OBJECT = 320
+/** A source is assumed to keep the backups of a month, up to this number. */
+const MAX_KEPT_BACKUPS = 300
+/** At rest, one page of the listing is read each minute. */
+const OBJECTS_PER_PAGE = 1_000
 /** The size of a part of an upload, and about that of a segment of a dump. */
 const BYTES_PER_REQUEST = 8 * 1024 ** 2
+
+/** The traffic of one source, and the number of objects that it keeps. */
+export type SourceTraffic = MonthlyTraffic & { objects: number }
 
 /** How the backups of a source are read from one repository. */
 export interface ReadPattern {
@@ -30,29 +38,35 @@ export interface ReadPattern {
 export function projectSourceTraffic(
   { backups, lengthMs }: BackupPeriod,
   { chainReadsMs, copies }: ReadPattern,
-): MonthlyTraffic {
+): SourceTraffic {
   const count = (backups.length * MONTH_MS) / lengthMs
   const mean = (field: 'storedBytes' | 'chainBytes') =>
     backups.reduce((sum, backup) => sum + backup[field], 0) / backups.length
   const uploadBytes = count * mean('storedBytes')
   const chainReads = chainReadsMs.reduce((sum, intervalMs) => sum + (intervalMs ? MONTH_MS / intervalMs : count), 0)
   const dataBytes = copies * uploadBytes + chainReads * ((backups[0]?.storedBytes ?? 0) + mean('chainBytes'))
+  const objects = PER_BACKUP.objects * Math.min(count, MAX_KEPT_BACKUPS)
   return {
-    downloadBytes: dataBytes + count * PER_BACKUP.downloadBytes,
+    objects,
+    downloadBytes: dataBytes + count * PER_BACKUP.listings * objects * BYTES_PER_LISTED_OBJECT,
     requests: count * PER_BACKUP.requests + (uploadBytes + dataBytes) / BYTES_PER_REQUEST,
   }
 }
 
 /** Adds up the traffic of the sources, that at rest, and the reads of scheduled checks. */
 export function sumMonthlyTraffic(
-  sources: MonthlyTraffic[],
+  sources: SourceTraffic[],
   check?: { bytes: number; intervalMs: number },
 ): MonthlyTraffic {
   const checkedBytes = check ? (check.bytes * MONTH_MS) / check.intervalMs : 0
-  const all = [...sources, { downloadBytes: checkedBytes, requests: checkedBytes / BYTES_PER_REQUEST }]
-  const total = (field: keyof MonthlyTraffic) =>
-    Number(all.reduce((sum, part) => sum + part[field], (PER_MINUTE_AT_REST[field] * MONTH_MS) / 60_000).toPrecision(2))
-  return { downloadBytes: total('downloadBytes'), requests: total('requests') }
+  const total = (field: keyof SourceTraffic) => sources.reduce((sum, source) => sum + source[field], 0)
+  const minutes = MONTH_MS / 60_000
+  const bytesAtRest = minutes * Math.min(total('objects'), OBJECTS_PER_PAGE) * BYTES_PER_LISTED_OBJECT
+  const round = (value: number) => Number(value.toPrecision(2))
+  return {
+    downloadBytes: round(total('downloadBytes') + checkedBytes + bytesAtRest),
+    requests: round(total('requests') + checkedBytes / BYTES_PER_REQUEST + minutes * REQUESTS_PER_MINUTE_AT_REST),
+  }
 }
 
 /** Formats an estimate, such as `about 92 GB of downloads and 310,000 requests a month`. */

@@ -35,7 +35,7 @@ import { createDamageFinder } from './repository-damage.ts'
 export type { CollectorOptions }
 
 /** How often the status confirms the ID of an S3 repository. Writes check the ID themselves. */
-const ID_CHECK_INTERVAL_MS = 300_000
+const ID_CHECK_INTERVAL_MS = 900_000
 const SLOW_LISTING_MS = 3_000
 
 /**

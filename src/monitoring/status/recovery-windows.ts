@@ -34,6 +34,8 @@ import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 import { findWalStream, readStreamHealth, type StreamHealth } from '../../temporal/wal-streams.ts'
 import { findClusterSource } from '../../config/cluster-source.ts'
 import type { WalStream } from '../../contract/wal-stream.ts'
+import { indexPoints } from '../../core/points/point-index.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
 export interface WalDrivers {
@@ -66,15 +68,25 @@ const MINUTE_MS = 60_000
 /**
  * Returns a function that lists the recovery points of a source in the first of `repositories` that can be read. The
  * function throws the error of the first repository if none can.
+ *
+ * @param manifests - Keeps the manifests of the listed recovery points between calls, by ID.
  */
 export const createStoredPointLister =
-  (services: CatalogProvider, source: string, repositories: readonly string[]): StoredPointLister =>
+  (
+    services: CatalogProvider,
+    source: string,
+    repositories: readonly string[],
+    manifests = new Map<string, Manifest | undefined>(),
+  ): StoredPointLister =>
   async () => {
     const { found, failures } = await tryRepositories(repositories, async (repository) => {
       const catalog = await services.catalog(repository)
       const request = catalog.scan(source)
       const { points } = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
-      return points.map(({ id, label }) => ({ label, readManifest: () => catalog.findManifest(source, id) }))
+      for (const id of manifests.keys()) if (!indexPoints(points).has(id)) manifests.delete(id)
+      const read = async (id: string) =>
+        manifests.set(id, manifests.get(id) ?? (await catalog.findManifest(source, id))).get(id)
+      return points.map(({ id, label }) => ({ label, readManifest: () => read(id) }))
     })
     if (found) return found
     throw (
@@ -266,6 +278,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   const inspectArchiver = createArchiverInspector(options, hostCacheMs)
   const inspectStream = createStreamInspector(options)
   const cache = new Map<string, { key: string; expiresAt: number; found: WalInspections }>()
+  const manifests = new Map(Object.keys(config.sources).map((source) => [source, new Map()]))
 
   const readFromHosts = async (
     source: string,
@@ -289,11 +302,8 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
     const isSeparate = listSiteNames(config).length > 0
     return inspectEach(isSeparate ? repositories : repositories.slice(0, 1), (repository) => {
       const open = () => services.repositoryDriver(source, undefined, undefined, isSeparate ? repository : undefined)
-      const listPoints = createStoredPointLister(
-        services,
-        source,
-        isSeparate && catalogs.includes(repository) ? [repository] : catalogs,
-      )
+      const listed = isSeparate && catalogs.includes(repository) ? [repository] : catalogs
+      const listPoints = createStoredPointLister(services, source, listed, manifests.get(source))
       return inspect(async () => (await open()).pointInTime?.window?.(listPoints, canUseCache), now)
     })
   }

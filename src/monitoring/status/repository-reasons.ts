@@ -45,7 +45,7 @@ export function* repositoryReasons({
       affects: points.map((point) => point.split('/')[0] ?? ''),
       code: 'repositoryDamaged',
       text: `The repository ${subject} has damaged or missing objects`,
-      detail: [points.length > 0 && `They affect ${formatTruncatedList(points, ', ')}`, formatRecords(keys)]
+      detail: [points.length > 0 && `they affect ${formatTruncatedList(points, ', ')}`, formatRecords(keys)]
         .filter(Boolean)
         .join('. '),
       command: formatRepairCommand(subject),

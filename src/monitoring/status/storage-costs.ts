@@ -23,7 +23,7 @@ import { findUnclearedFailures } from '../../core/points/verification-failures.t
 import type { LocatedPoint, PointListing } from './list-points.ts'
 import { CHECK_PARTS } from '../../contract/repository-check.ts'
 import {
-  type MonthlyTraffic,
+  type SourceTraffic,
   projectSourceTraffic,
   type ReadPattern,
   sumMonthlyTraffic,
@@ -151,7 +151,7 @@ export function addProjections(
       listSourceRepositories(settings).includes(repository),
     )
     const unprojectedSources: string[] = []
-    const traffic: MonthlyTraffic[] = []
+    const traffic: SourceTraffic[] = []
     let bytes = usage.usedBytes
     for (const [source, settings] of sources) {
       const period = predictBackups(

@@ -111,17 +111,29 @@ async function replace(
   write: () => Promise<unknown>,
 ): Promise<void> {
   let savedAs: string | undefined
+  let lastChange: 'write' | 'uncover' | undefined
   // In a versioned bucket, a deletion can uncover an earlier version, which may be intact or damaged too.
   for (let changes = 0; changes <= MAX_VERSIONS; changes++) {
     const fault = await findFault(key, read(job.store))
-    if (!fault) return changes > 0 ? job.onRepaired({ key, from, savedAs }) : undefined
+    const origin = lastChange === 'write' ? from : 'a version in the same store'
+    if (!fault) return lastChange && job.onRepaired({ key, from: origin, savedAs })
+
     const damaged = fault.isMissing ? undefined : await job.store.head(key)
+    const isWriteIgnored: boolean = !damaged && lastChange === 'write'
+    await job.requireCurrent()
     if (damaged) savedAs = await setAside(job, damaged, read)
-    else await job.requireCurrent().then(write)
+    else await (isWriteIgnored ? removeDeleteMarkers(job.store, key) : write())
+    lastChange = damaged || isWriteIgnored ? 'uncover' : 'write'
   }
   throw errors.integrity(`it is still damaged after it was replaced. Check the storage of ${job.store.name}`, {
     object: key,
   })
+}
+
+/** versitygw 1.8 refuses a create-only write over a delete marker: findings/versitygw-create-over-marker.sh. */
+async function removeDeleteMarkers({ versions }: Store, key: string): Promise<void> {
+  for await (const history of versions?.list(key) ?? [])
+    if (history.key === key && history.versions[0]) await versions?.restore(history, history.versions[0])
 }
 
 /** Saves the bytes of a damaged object, deletes it, and returns the key of the saved bytes. */

@@ -126,7 +126,10 @@ describe('the cache', () => {
   it('saves a download only if its digest is right, and the store still has the object', async () => {
     const store = createBucket()
     const object = await putArtifact(store, 'orders', '20250101_000000_manual', 'index', Buffer.from('content'))
-    const read = async () => [String(await readImmutableObject(createRetryingStore(store), object)), store.get.mock.calls.length]
+    const read = async () => [
+      String(await readImmutableObject(createRetryingStore(store), object)),
+      store.get.mock.calls.length,
+    ]
     await read()
     expect(await read()).toEqual(['content', 1])
     await damageCache()
