@@ -1,6 +1,6 @@
 /** Tests WAL streaming into a bucket with object lock, across `pg_upgrade`, and through a switchover of Patroni. */
 import { join } from 'node:path'
-import { describe, expect, it, onTestFinished } from 'vitest'
+import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { createCluster, createPostgresDir, OS_USER } from '../../scripts/toolbox/postgres.ts'
 import { queryColumn } from '../../src/postgres/connection/client.ts'
@@ -25,12 +25,23 @@ describe('WAL streaming', { timeout: 600_000 }, () => {
     const bucket = await startBucket(cleanup, { isLocked: true })
     const site = await openContinuous()
     cleanup.add(site.close)
+    const old = site.cluster
+    const settings = { max_slot_wal_keep_size: '64MB' }
+    const upgraded = await createCluster({
+      version: 17,
+      port: old.port,
+      start: false,
+      settings,
+      initdb: ['--wal-segsize=1'],
+    })
+    cleanup.add(() => upgraded.destroy())
+    vi.stubEnv('PATH', `${process.env['PATH']}:${upgraded.binDir}`)
+    cleanup.add(async () => void vi.unstubAllEnvs())
     await site.install(({ repositories, archives, sources }) => {
       repositories.locked = bucket.settings
       for (const entry of [archives[SOURCE], sources[SOURCE]]) entry.repository = 'locked'
       delete sources[SOURCE].binDir
     })
-    const old = site.cluster
     await old.query('insert into invoices values (1)', 'orders')
     await site.catchUp()
     const moment = new Date().toISOString()
@@ -41,15 +52,6 @@ describe('WAL streaming', { timeout: 600_000 }, () => {
     expect(await site.recover('--target', 'end-of-log')).toEqual([1, 2])
 
     await old.stop()
-    const settings = { max_slot_wal_keep_size: '64MB' }
-    const upgraded = await createCluster({
-      version: 17,
-      port: old.port,
-      start: false,
-      settings,
-      initdb: ['--wal-segsize=1'],
-    })
-    cleanup.add(() => upgraded.destroy())
     await run({
       program: join(upgraded.binDir, 'pg_upgrade'),
       args: ['-b', old.binDir, '-d', old.dataDir, '-D', upgraded.dataDir, '-U', 'postgres', '--no-sync'],
