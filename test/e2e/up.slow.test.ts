@@ -110,7 +110,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     up = await startUp()
     await up.waitFor('The first backups')
     expect(up.output().trim().split('\n')).toEqual([
-      expect.stringMatching(/^Holdfast \S+ is up with 1 source and 2 schedules\./),
+      expect.stringMatching(/^Holdfast \S+ is up with 1 source and 3 schedules\./),
       `Page:      ${pageUrl()}`,
       'Sign in:   holdfast sign-in prints a link',
       expect.stringContaining('only for this user and root'),
@@ -119,7 +119,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
       expect.stringMatching(/^first: the first backup is verified/),
       'The first backups are done: 1 source backed up and verified',
     ])
-    expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
+    expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys', 'holdfast/repositories'])
     const client = await connectClient({ address: `127.0.0.1:${ports.temporal}`, namespace: 'default' })
     const { config } = await client.workflowService
       .describeNamespace({ namespace: 'default' })
@@ -149,7 +149,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     await save({ ...kept, ...createSource('queued') })
     // The stream must end, so that the browser reconnects and follows the new configuration.
     await expect(events.text()).rejects.toThrow()
-    await up.waitFor('3 sources, 4 schedules')
+    await up.waitFor('3 sources, 5 schedules')
     for (const name of ['slow', 'remote']) await rm(join(dir, `${name}.hold`))
     for (const name of ['slow', 'remote', 'queued']) await up.waitFor(`${name}: the first backup is verified`)
     expect(await Promise.all(['first', 'slow', 'remote', 'queued'].map(countStarts))).toEqual([1, 1, 1, 1])
@@ -164,7 +164,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     await up.waitFor('cannot change while holdfast up runs')
     expect(await listPageSources()).toEqual(['first', 'remote', 'queued'])
     await save(createSource('first'))
-    await up.waitFor('1 source, 2 schedules')
+    await up.waitFor('1 source, 3 schedules')
     expect(
       (await fetch(`${pageUrl()}/sources/first/restore`, { headers: { cookie }, redirect: 'manual' })).status,
     ).toBe(200)
@@ -195,7 +195,7 @@ describe('holdfast up', { timeout: 400_000 }, () => {
 
   it('keeps its schedules across a restart, and serves the temporal program and the Temporal UI', async () => {
     up = await startUp('--no-schedules', '--ui-port', String(ports.ui))
-    expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys'])
+    expect(await listSchedules()).toEqual(['holdfast/first/scheduled', 'holdfast/keys', 'holdfast/repositories'])
     const args = ['schedule', 'list', '--address', `127.0.0.1:${ports.temporal}`]
     expect((await run({ program: findProgram('temporal'), args })).stdout).toContain('holdfast/keys')
     const url = `http://127.0.0.1:${ports.ui}/api/v1/namespaces/default/schedules`
@@ -311,8 +311,9 @@ describe('holdfast up', { timeout: 400_000 }, () => {
     await up.stop('SIGTERM')
     await chmod(dir, 0o711)
     await mkdir(join(dir, 'bin'))
-    // Stands in for bubblewrap on a kernel that forbids user namespaces.
-    await writeFile(join(dir, 'bin/bwrap'), '#!/bin/sh\necho no namespaces >&2; exit 1', { mode: 0o755 })
+    // Stands in for a kernel that forbids user namespaces, and has no Landlock.
+    for (const name of ['bwrap', 'perl'])
+      await writeFile(join(dir, 'bin', name), '#!/bin/sh\necho no namespaces >&2; exit 1', { mode: 0o755 })
     vi.stubEnv('PATH', `${dir}/bin:${process.env['PATH']}`)
     up = await startUp().finally(vi.unstubAllEnvs)
     expect(up.output()).toMatch(

@@ -181,6 +181,7 @@ describe('a check', () => {
           ? Promise.reject(nonRetryableFailure('STORE_DENIED', 'denied'))
           : get(key, options)
       await expect(check()).rejects.toMatchObject({ cause: { type: 'STORE_DENIED' } })
+      hot.get = get
       expect(await readStatus()).toMatchObject([{ points: [`retired/${id}`] }])
     }),
   )

@@ -62,6 +62,7 @@ const services = {
     poll: async () => ({ points: [point], problems: [] }),
     listVerifications: async () => [],
     checkRepositoryId: async () => {},
+    findLastCheck: async () => undefined,
   }),
   repositoryDriver: async () => ({}),
   close: async () => {},

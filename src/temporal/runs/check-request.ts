@@ -61,6 +61,8 @@ export async function checkRunRequest(
   const request: RunRequest = input
   requireConfiguredNames(config, type, request)
   const { source } = request
+  if (type === 'checkRepository' && request.repository)
+    getConfigEntry('repository', config.repositories, request.repository)
   if (source === undefined) return
   // A promotion must not wait for a repository, and its standby may have a recovery point that no repository has.
   if (WARM_STANDBY_TYPES.includes(type)) return void getWarmStandby(config, source)

@@ -138,7 +138,7 @@ describe('recover', () => {
     expect(recovered.repositories['cold']).toMatchObject({
       secretAccessKey: reference(`file:${at('moved/keys/2-COLD')}`),
     })
-    expect(planSchedules(recovered).map(({ workflowType }) => workflowType)).toEqual(['checkKeys'])
+    expect(planSchedules(recovered).map(({ workflowType }) => workflowType)).toEqual(['checkKeys', 'checkRepository'])
   })
 })
 

@@ -205,6 +205,13 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
     3,
   ],
   ['repositoryFull', fill('full'), 'failing', 'failing', 3],
+  [
+    'repositoryDamaged',
+    { damage: [{ repository: 'hot', points: ['orders/p1'], keys: [] }] },
+    'degraded',
+    'degraded',
+    3,
+  ],
   ['repositoryNearlyFull', fill('warn'), 'degraded', 'degraded', 3],
   [
     'recordsMissing',
