@@ -21,6 +21,7 @@ import { benchWarmStandby } from './warm-standby.ts'
 import { benchRepair, REPAIR_PARTS } from './repair.ts'
 import { benchWal } from './wal.ts'
 import { benchYear } from './year.ts'
+import { benchGrowth } from './growth.ts'
 
 export interface BenchGroup {
   parts: readonly string[]
@@ -52,6 +53,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: REPAIR_PARTS, run: benchRepair },
   { parts: ['wal'], run: benchWal },
   { parts: ['year'], run: benchYear },
+  { parts: ['growth'], run: benchGrowth },
   { parts: ['tables'], run: benchTables },
   {
     parts: ['large'],

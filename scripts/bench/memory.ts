@@ -4,7 +4,6 @@
  */
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { setTimeout as delay } from 'node:timers/promises'
 import type { BackupResult } from '../../src/contract/results.ts'
 import { createPostgresDir } from '../toolbox/postgres.ts'
 import { startS3 } from '../toolbox/s3.ts'
@@ -18,7 +17,7 @@ import {
   type MemoryWorkload,
 } from './memory-workloads.ts'
 import { BUCKET } from './names.ts'
-import { listProcessTree, readResidentMb } from './processes.ts'
+import { measureProcess } from './processes.ts'
 
 const WORKLOADS = {
   memory: createStreamWorkload,
@@ -30,7 +29,6 @@ const VERIFY_PART = 'memory-verify'
 export const MEMORY_PARTS = [...Object.keys(WORKLOADS), VERIFY_PART]
 
 const MAX_RESIDENT_MB = 250
-const SAMPLE_MS = 250
 
 export async function benchMemory(bench: Bench, selected: readonly string[]): Promise<void> {
   const workloads = new Map<string, MemoryWorkload>()
@@ -76,28 +74,12 @@ async function measurePeak(
   name: string,
   operation: () => Promise<string>,
 ): Promise<void> {
-  const worker = [readResidentMb(pid, 'VmRSS')]
-  let [children, isRunning] = [0, true]
-  // Resets the kernel's peak counter.
-  await writeFile(`/proc/${pid}/clear_refs`, '5')
-  const sample = async () => {
-    for (; isRunning; await delay(SAMPLE_MS)) {
-      const [own = 0, ...others] = (await listProcessTree(pid)).map((member) => readResidentMb(member.pid, 'VmRSS'))
-      worker.push(own)
-      children = Math.max(children, ...others)
-    }
-  }
-  const from = performance.now()
-  const finished = operation().finally(() => {
-    isRunning = false
-  })
-  const [outcome] = await Promise.all([finished, sample()])
-  const [peak, seconds] = [readResidentMb(pid, 'VmHWM'), Math.round((performance.now() - from) / 1000)]
+  const { result: outcome, seconds, peak, samples: worker, children } = await measureProcess(pid, operation)
   const quarter = worker.length / 4
   const peaks = [0, 1, 2, 3].map((at) =>
     Math.max(...worker.slice(Math.floor(at * quarter), Math.ceil((at + 1) * quarter))),
   )
-  const limit = `${worker[0]} MB before; by quarter of the run ${peaks.join(', ')} MB; largest child process ${children} MB; ${outcome} in ${seconds} s`
+  const limit = `${worker[0]} MB before; by quarter of the run ${peaks.join(', ')} MB; largest child process ${children} MB; ${outcome} in ${Math.round(seconds)} s`
   say(`${name}: ${peak} MB; ${limit}`)
   add({
     name: `peak resident memory of a data worker in MB, ${name}`,

@@ -93,7 +93,7 @@ async function startDatabase({ dir, say, signal, cleanup }: Bench, name: string,
 /**
  * Starts a server for a database of `--size` with two tables. The `changes` are made to the smaller table, `orders`.
  */
-export async function createDumpWorkload(bench: Bench): Promise<Workload> {
+export async function createDumpWorkload(bench: Bench): Promise<Workload & { data: { cluster: Cluster } }> {
   const rows = Math.max(1_000, Math.round(bench.size / BYTES_PER_ORDER))
   const percent = Math.round(rows / 100)
   const { cluster, query, write, fill } = await startDatabase(bench, 'dump')

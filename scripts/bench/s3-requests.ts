@@ -24,22 +24,13 @@ const SCRAPE_INTERVAL_MS = 15_000
 const SETTLE_MS = 75_000
 
 export async function benchS3Requests(bench: Bench, installed: InstalledPackage, signer: Signer): Promise<void> {
-  const { dir, say, cleanup } = bench
-  const s3 = await startS3({ program: 'versitygw', tls: false })
-  cleanup.add(() => s3.stop())
-  await s3.createBucket(BUCKET)
-  say('creating a bucket with 20,000 recovery points of 100 sources')
-  // versitygw serves the files of a directory as objects.
-  const otherSources = await writeRecoveryPoints(join(s3.dir, 'data', BUCKET), signer)
-  const proxy = await startCountingProxy(bench, s3.port)
-  const secretFile = join(dir, 's3-secret')
-  await writeFile(secretFile, s3.secretAccessKey, { mode: 0o600 })
-  const credentials = { accessKeyId: s3.accessKeyId, secretAccessKey: `\${file:${secretFile}}` }
-  const repository = { type: 's3', bucket: BUCKET, region: 'us-east-1', endpoint: proxy.endpoint, ...credentials }
-  say('starting holdfast up with that bucket')
+  const { repository, folder, count } = await startCountedBucket(bench)
+  bench.say('creating a bucket with 20,000 recovery points of 100 sources')
+  const otherSources = await writeRecoveryPoints(folder, signer)
+  bench.say('starting holdfast up with that bucket')
   const installation = await startInstallation(bench, installed, { name: 'large', repository, otherSources })
-  await countAtRest(bench, installation, proxy.count)
-  await countBackups(bench, installation, proxy.count)
+  await countAtRest(bench, installation, count)
+  await countBackups(bench, installation, count)
 }
 
 /** A request to S3: `LIST` or its HTTP method, and the bytes of the response's body. */
@@ -107,8 +98,27 @@ export const describeRequests = (requests: CountedRequest[]): string =>
   [...Map.groupBy(requests, ({ kind }) => kind)].map(([kind, { length }]) => `${length} ${kind}`).join(', ') ||
   'no requests'
 
+/**
+ * Starts an S3 server with an empty bucket, behind a proxy that counts requests. `repository` has the settings for
+ * holdfast.yaml. The server offers every file in `folder` as an object.
+ */
+export async function startCountedBucket(
+  bench: Bench,
+): Promise<{ repository: object; folder: string; count: RequestCounter }> {
+  const s3 = await startS3({ program: 'versitygw', tls: false })
+  bench.cleanup.add(() => s3.stop())
+  await s3.createBucket(BUCKET)
+  const { endpoint, count } = await startCountingProxy(bench, s3.port)
+
+  const secretFile = join(bench.dir, 's3-secret')
+  await writeFile(secretFile, s3.secretAccessKey, { mode: 0o600 })
+  const credentials = { accessKeyId: s3.accessKeyId, secretAccessKey: `\${file:${secretFile}}` }
+  const repository = { type: 's3', bucket: BUCKET, region: 'us-east-1', endpoint, ...credentials }
+  return { repository, folder: join(s3.dir, 'data', BUCKET), count }
+}
+
 /** Starts an HTTP proxy in front of the S3 server on `port`. */
-export async function startCountingProxy(
+async function startCountingProxy(
   { cleanup }: Bench,
   port: number,
 ): Promise<{ endpoint: string; count: RequestCounter }> {

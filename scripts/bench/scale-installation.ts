@@ -21,12 +21,10 @@ import { registerSearchAttributes } from '../../src/temporal/search-attributes.t
 import { openServices } from '../../workers/services.ts'
 import { createCleanup } from '../quickstart/stack.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
-import { startS3 } from '../toolbox/s3.ts'
 import { type Server, startServer } from '../toolbox/server.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
-import { BUCKET } from './names.ts'
-import { startCountingProxy } from './s3-requests.ts'
+import { startCountedBucket } from './s3-requests.ts'
 import { createAgeIdentity } from './source.ts'
 
 const HOLDFAST = join(import.meta.dirname, '..', 'holdfast')
@@ -59,7 +57,7 @@ export async function startScaleInstallation(parent: Bench, sourceCount: number,
   const client = await connectClient(temporal)
   cleanup.add(() => client.connection.close())
   await registerSearchAttributes(client)
-  const { repository, countRequests } = await startBucket(bench)
+  const { repository, count: countRequests } = await startCountedBucket(bench)
   const sources = Array.from({ length: sourceCount }, (_, at) => `source-${at}`)
   const configFile = await writeConfig(bench, { address: temporal.address, repository, sources })
   const config = await loadConfig(configFile)
@@ -150,20 +148,6 @@ async function createSchedules(
   if (Date.now() > Number(due))
     throw new Error(`Creating ${sources.length} schedules took until after their due time. Use an idle machine`)
   return Number(due)
-}
-
-async function startBucket(bench: Bench) {
-  const s3 = await startS3({ program: 'versitygw', tls: false })
-  bench.cleanup.add(() => s3.stop())
-  await s3.createBucket(BUCKET)
-  const { endpoint, count } = await startCountingProxy(bench, s3.port)
-  const secretFile = join(bench.dir, 's3-secret')
-  await writeFile(secretFile, s3.secretAccessKey, { mode: 0o600 })
-  const credentials = { accessKeyId: s3.accessKeyId, secretAccessKey: `\${file:${secretFile}}` }
-  return {
-    repository: { type: 's3', bucket: BUCKET, region: 'us-east-1', endpoint, ...credentials },
-    countRequests: count,
-  }
 }
 
 /** Writes a configuration with the notifier enabled, and returns its path. */

@@ -1,8 +1,3 @@
-/**
- * Counts the requests and the downloaded bytes of real commands in a bucket with the backups of `init --frequent`, on
- * day 30 and on day 365.
- */
-import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { parse } from 'yaml'
@@ -17,14 +12,13 @@ import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { run } from '../../src/util/process/run.ts'
 import { openServices } from '../../workers/services.ts'
 import { freePort } from '../toolbox/ports.ts'
-import { startS3 } from '../toolbox/s3.ts'
 import { AGED_ARCHIVE, ageRepository, type SampleRecords } from './aged-repository.ts'
 import type { Bench } from './bench.ts'
 import { configureHoldfast, createKeys, installPackage } from './installation.ts'
-import { BUCKET, DATABASE } from './names.ts'
+import { DATABASE } from './names.ts'
 import { createDumpWorkload } from './restic-workloads.ts'
 import { buildBytesRow, round } from './rows.ts'
-import { type CountedRequest, describeRequests, startCountingProxy } from './s3-requests.ts'
+import { type CountedRequest, describeRequests, startCountedBucket } from './s3-requests.ts'
 import { loadInventories } from '../../src/config/discovery/load-inventories.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 
@@ -66,21 +60,13 @@ const describeTraffic = (requests: CountedRequest[]): string =>
   `${requests.length} (${describeRequests(requests)}), ${formatBytes(sumBytes(requests))} down`
 
 async function startYearStack(bench: Bench) {
-  const s3 = await startS3({ program: 'versitygw', tls: false })
-  bench.cleanup.add(() => s3.stop())
-  await s3.createBucket(BUCKET)
-  const { endpoint, count } = await startCountingProxy(bench, s3.port)
-  const secretFile = join(bench.dir, 's3-secret')
-  await writeFile(secretFile, s3.secretAccessKey, { mode: 0o600 })
-  const credentials = { accessKeyId: s3.accessKeyId, secretAccessKey: `\${file:${secretFile}}` }
-  const bucket = { type: 's3', bucket: BUCKET, region: 'us-east-1', endpoint, ...credentials }
-
+  const { repository: bucket, folder, count } = await startCountedBucket(bench)
   const { data, changes, reset } = await createDumpWorkload(bench)
   await reset()
-  const connection = 'cluster' in data ? data.cluster.connection(DATABASE) : ''
+  const connection = data.cluster.connection(DATABASE)
   const source = { driver: 'postgres-logical', connection, repository: 'hot', ...parse(FREQUENT_POLICY) }
   const holdfast = await installPackage(bench)
-  return { bench, s3, count, bucket, source, holdfast, change: changes[0]?.apply, ...(await createKeys(bench.dir)) }
+  return { bench, folder, count, bucket, source, holdfast, change: changes[0]?.apply, ...(await createKeys(bench.dir)) }
 }
 
 /** Writes a configuration with its own prefix in the bucket. */
@@ -164,12 +150,11 @@ async function measureDelta(stack: YearStack): Promise<SampleRecords> {
 }
 
 async function measureDay(stack: YearStack, samples: SampleRecords, days: number) {
-  const { bench, s3, count, signer } = stack
+  const { bench, count, signer } = stack
   const installation = await configureInstallation(stack, `day-${days}`)
   const { config, backUp, countDelta, readStatus, get } = installation
   bench.say(`aging a repository by ${days} days`)
-  // versitygw serves the files of a directory as objects.
-  const folder = join(s3.dir, 'data', BUCKET, `day-${days}`)
+  const folder = join(stack.folder, `day-${days}`)
   const keys = {
     signer,
     verifier: createVerifier(config.signing.publicKeys),
