@@ -12,6 +12,9 @@ secret: holdfast
 # Where the first start creates the repository, like s3://bucket/prefix.
 repository: ""
 
+# If true, the first start schedules a backup every 15 minutes instead of once a day.
+frequent: false
+
 # If true, the first start also sets up WAL streaming. Prepare the server as in docs/streaming.md.
 continuous: false
 

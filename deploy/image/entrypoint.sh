@@ -3,8 +3,17 @@
 # docs/containers.md lists the variables and the secret files.
 set -eu
 secrets=${HOLDFAST_SECRETS_DIR:-/run/secrets}
-# Omits the advice to install a systemd service.
+# Adapts the advice in messages, which then suggests no systemd service.
 export HOLDFAST_IN_CONTAINER=1
+
+# Tests the Boolean variable with the name $1. An invalid value ends the script.
+is_true() {
+  case ${!1:-false} in
+    true | 1) return 0 ;;
+    false | 0) return 1 ;;
+    *) echo "Cannot start: $1 must be true or false" >&2 && exit 2 ;;
+  esac
+}
 
 # Writes holdfast.yaml and the keys. The configuration refers to the secret files, so they can be replaced later.
 initialize() {
@@ -29,16 +38,13 @@ initialize() {
     done
   fi
 
-  case ${HOLDFAST_CONTINUOUS:-false} in
-    true | 1) options+=(--continuous) ;;
-    false | 0) ;;
-    *) echo "Cannot start: HOLDFAST_CONTINUOUS must be true or false" >&2 && exit 2 ;;
-  esac
+  if is_true HOLDFAST_CONTINUOUS; then options+=(--continuous); fi
+  if is_true HOLDFAST_FREQUENT; then options+=(--frequent); else options+=(--no-frequent); fi
 
   # The keys of an interrupted first start would make init refuse. Any other keys must make it refuse.
   if [ -e .initializing ] && [ -e keys ]; then mv keys "keys.unused-$(date +%s)"; fi
   [ -e keys ] || touch .initializing
-  holdfast init --no-frequent "${options[@]}"
+  holdfast init "${options[@]}"
 }
 
 # A published port is not a loopback address inside the container, so Holdfast requires TLS and at least one token.

@@ -72,7 +72,10 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
       await writeFile(
         override,
         JSON.stringify({
-          services: { backup: { image: IMAGE }, db: { image: IMAGES.servers } },
+          services: {
+            backup: { image: IMAGE, environment: { HOLDFAST_FREQUENT: 'true' } },
+            db: { image: IMAGES.servers },
+          },
         }),
       )
       const files = ['--file', join(ROOT, 'docker-compose.yml'), '--file', override]
@@ -106,6 +109,7 @@ describe.skipIf(process.getuid?.() !== 0 || !['podman', 'mmdebstrap', 'docker-co
       }
       await up()
       await expect.poll(() => compose('logs', 'backup'), WAIT).toContain('shop: the first backup is verified')
+      expect(await compose('logs', 'backup')).toContain('is backed up every 15 minutes')
       expect(await compose('logs', 'backup')).not.toContain('sign-in/link')
       // Temporal and restored data use the same sandbox.
       expect(await compose('logs', 'backup')).toContain('only for this user and root')

@@ -45,6 +45,7 @@ env:
   - { name: HOLDFAST_CONFIG, value: /etc/holdfast/holdfast.yaml }
   {{- else }}
   - { name: HOLDFAST_REPOSITORY, value: {{ quote .repository }} }
+  - { name: HOLDFAST_FREQUENT, value: {{ quote (.frequent | default false) }} }
   - { name: HOLDFAST_CONTINUOUS, value: {{ quote (.continuous | default false) }} }
   {{- end }}
   {{- range $name, $value := .env }}

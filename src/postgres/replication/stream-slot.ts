@@ -88,6 +88,10 @@ export async function checkStreaming(
     },
   )
   const hbaLine = address ? `host replication ${role} ${address}` : `local replication ${role}`
+  const addressNote =
+    address && process.env['HOLDFAST_IN_CONTAINER']
+      ? ". A container's address can change, so replace it with the range of its network"
+      : ''
 
   return [
     requiredCheck(
@@ -100,7 +104,7 @@ export async function checkStreaming(
       'pg_hba.conf',
       refusal === undefined,
       refusal ?? 'pg_hba.conf allows replication',
-      `add this line to pg_hba.conf, and run select pg_reload_conf(): ${hbaLine} scram-sha-256`,
+      `add this line to pg_hba.conf, and run select pg_reload_conf(): ${hbaLine} scram-sha-256${addressNote}`,
     ),
     // Streaming goes on without a slot, so backups can go on too.
     warningCheck(
