@@ -49,8 +49,9 @@ export function createCopyBackActivities(services: Services) {
   return {
     /** Compares the restored tables with the live tables, and describes what a copy-back would change now. */
     previewCopyBack: withContext(async (input: CopyBackInput, context): Promise<Preview> => {
+      const { source, dependents } = input
       const scope = await openInstance(services, input, context)
-      const preview = await previewTables({ ...scope, dependents: input.dependents }, input.tables)
+      const preview = await previewTables({ ...scope, source, dependents }, input.tables)
       const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(scope, name)
       const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
       if (missing !== undefined) throw notRestoredError(missing)
@@ -211,6 +212,7 @@ export async function prepareCopyBack(
   const dir = instanceDir(services, source, instance)
   const scope = {
     ...origin,
+    source,
     restored: connection,
     restoredTables: (await isPartial(config)) ? relatedTables : undefined,
     live: () => services.liveConnection(source),

@@ -161,7 +161,7 @@ describe('the first run', { timeout: 400_000 }, () => {
 
   it('copies a dropped table back with the credentials of one run', async () => {
     await cluster.query('drop table invoices', 'orders')
-    const { instance } = await answer<{ instance: string }>([
+    const { instance, tables } = await answer<{ instance: string; tables: { changes: string[] }[] }>([
       '--config',
       file,
       'restore',
@@ -171,6 +171,7 @@ describe('the first run', { timeout: 400_000 }, () => {
     ])
     const copyBack = ['--config', file, 'instance', 'copy-back', 'orders', instance, '--table', 'invoices', '--yes']
     try {
+      expect(tables[0]?.changes.join()).toContain('set sources.orders.restore.connection')
       expect(await refusal(copyBack)).toMatchObject({ next: expect.stringContaining('restore.connection') })
       await answer([...copyBack, '--credentials', '${file:orders}'])
     } finally {

@@ -38,9 +38,11 @@ import {
   type TableRestoreScope,
 } from './select-rows.ts'
 import { describeMissingParents } from './related-tables.ts'
+import { fillKnownNames } from '../../core/shell.ts'
 
 type TablePreview = Omit<RestoredTable, 'copyBack'> & { changes: string[] }
-type PreviewScope = TableRestoreScope & Pick<CopyTablesOptions, 'dependents' | 'revert'>
+/** `source` is the name that advice uses. */
+type PreviewScope = TableRestoreScope & Pick<CopyTablesOptions, 'dependents' | 'revert'> & { source?: string }
 
 /** The preview of a copy-back. */
 export interface TablesPreview extends LostDependents {
@@ -143,7 +145,9 @@ async function previewChanges(scope: PreviewScope, selection: RowSelection, tabl
     if (scope.signal.aborted || hasErrorCode(error, 'INPUT_INVALID')) throw error
     const isUnfit = hasErrorCode(error, 'SOURCE_UNFIT')
     preview.changes.push(
-      isUnfit ? `${error.message}. First ${error.next}` : `Cannot compare it with the live table: ${messageOf(error)}`,
+      isUnfit
+        ? `${error.message}. First ${fillKnownNames(error.next, scope)}`
+        : `Cannot compare it with the live table: ${messageOf(error)}`,
     )
   }
   return preview
