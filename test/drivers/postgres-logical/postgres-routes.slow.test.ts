@@ -304,8 +304,8 @@ describe('a server with TLS and passwords', () => {
 
   it('lets a process exit while its tunnel is open', async () => {
     const settings = { connection: toConnection('password=first-password'), ssh: toBastion(sshd) }
-    const script = `import { queryValue } from './src/postgres/client.ts'
-      import { resolveConnection } from './src/postgres/configured-connection.ts'
+    const script = `import { queryValue } from './src/postgres/connection/client.ts'
+      import { resolveConnection } from './src/postgres/connection/configured-connection.ts'
       process.on('beforeExit', () => console.log('idle'))
       console.log(await queryValue(await resolveConnection(${JSON.stringify(settings)}), 'select 1'))`
     const { stdout } = await run(
