@@ -21,7 +21,9 @@ function die(killed: KilledStep): void {
 }
 
 const reached = new Set<string>()
-function reachStep(name: string): void {
+function reachStep(event: string): void {
+  // Every attempt must have the same steps, but each one adds WAL segments and may add a timeline.
+  const name = event.replace(/[0-9A-F]{24}/, 'WAL segment').replace(/[0-9A-F]{8}\.history/, 'timeline history')
   if (input.ignored.includes(name)) return
   reached.add(name)
   if (reached.size === input.step) die({ name, number: reached.size, hasReturned: false })
@@ -36,8 +38,7 @@ syncBuiltinESMExports()
 
 const context: DriverContext = {
   signal: new AbortController().signal,
-  // A step must have the same name in every attempt, but each attempt archives another WAL segment.
-  onProgress: ({ phase }) => reachStep(phase.replace(/[0-9A-F]{24}/, 'WAL segment')),
+  onProgress: ({ phase }) => reachStep(phase),
   requireCurrent: async () => reachStep('check for a stale attempt'),
 }
 const request = { context, artifacts, manifest: input.manifest, dir: input.dir, options: input.options }
