@@ -152,11 +152,11 @@ test('a delta names its chain, and its number of requests depends on the length 
   expect(await backUp('documents')).toMatchObject({ parents: [full.id] })
   const third = await countBackup('documents', 0)
   expect(await backUp('documents')).toMatchObject({ parents: [full.id] })
-  // The third and the fifth delta both build on one other delta.
-  expect([third, await countBackup('documents', 0)]).toEqual([first + 4, first + 4])
+  // The third and the fifth delta both build on one other delta, whose index is in the cache.
+  expect([third, await countBackup('documents', 0)]).toEqual([first + 3, first + 3])
 })
 
-test('the status makes 18 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
+test('the status makes 14 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
   // The page and the notifier of another process.
   const copy = { ...config }
   const client = async () => stage.client
@@ -181,7 +181,7 @@ test('the status makes 18 requests in ten minutes, shows a backup of another wor
 
   proxy.requests.length = 0
   await rest(10)
-  expect(proxy.requests).toHaveLength(18)
+  expect(proxy.requests).toHaveLength(14)
 
   await direct.delete(manifestKey('users', id))
   await direct.delete(REPOSITORY_ID_KEY)

@@ -28,6 +28,7 @@ const HOUR_MS = 3_600_000
  */
 export function createDamageFinder({ catalog }: CatalogProvider, config: Config) {
   const cached = createKeyedCache<DamagedObject[]>()
+  const startedAt = Date.now()
   const inspect = async (
     repository: string,
     listed: readonly PointSummary[],
@@ -39,7 +40,8 @@ export function createDamageFinder({ catalog }: CatalogProvider, config: Config)
     }
     const checks = runs.flatMap(({ type, endedAt }) => (type === 'checkRepository' ? (endedAt ?? []) : []))
     const isMetered = getCapabilities(config.repositories[repository]).isObjectStorage
-    const found = await (isMetered ? cached(repository, `${checks} ${Math.floor(Date.now() / HOUR_MS)}`, read) : read())
+    const hours = Math.floor((Date.now() - startedAt) / HOUR_MS)
+    const found = await (isMetered ? cached(repository, `${checks} ${hours}`, read) : read())
 
     // A later verification of another recovery point ends the alarm about a failure, but the damage remains.
     const marked = [...Map.groupBy(listed, ({ source }) => source).values()].flatMap((points) => {
