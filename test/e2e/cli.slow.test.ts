@@ -203,7 +203,7 @@ describe('a running backup', { timeout: 300_000 }, () => {
   it('continues after Ctrl-C, makes a second backup fail with BUSY, and leaves no recovery point if cancelled', async () => {
     await withClient(stack.pair.primary.connection(), {}, async (client) => {
       await client.query('begin; lock table writes in access exclusive mode')
-      const left = await interrupt(on('backup', LOGICAL), /^backup: /m)
+      const left = await interrupt(on('backup', LOGICAL), /^Progress: Read, encrypt and store the data/m)
       expect(left.code).toBe(130)
       const id = /^(\S+) continues in the background$/m.exec(left.stdout)?.[1] ?? 'none'
       expect(left.stdout).toContain(`holdfast run cancel ${id}`)

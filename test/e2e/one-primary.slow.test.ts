@@ -79,5 +79,5 @@ test('a dead primary is a P1 incident, and its host fences it after the promotio
   expect(await stack.client.workflow.getHandle(workflowId).result()).toMatchObject({ site: 'east', wasWritable: false })
   expect(await isStartBlocked(stack.pair.primary.config)).toBe(true)
   expect(await readPromotionRecords(west)).toEqual({ promotedEpoch: 1 })
-  await awaitMessage(/resolved: shop has no primary/)
+  await awaitMessage(/This incident is over. The problem was: shop has no primary/)
 })

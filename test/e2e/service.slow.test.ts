@@ -112,7 +112,7 @@ describe.skipIf(process.getuid?.() !== 0 || !lookUpProgram('systemd-nspawn'))(
 
     it('starts after a reboot, even with an invalid configuration file, and takes a scheduled backup', async () => {
       const file = join(machine.root, FOLDER, 'holdfast.yaml')
-      const valid = (await readFile(file, 'utf8')).replace(/daily \d\d:\d\d/, 'every 1m')
+      const valid = (await readFile(file, 'utf8')).replace(/(?<=logical: .*)daily \d\d:\d\d/, 'every 1m')
       await writeFile(file, valid)
       await expect.poll(() => shell('root', 'journalctl --unit holdfast'), WAIT).toContain('Reloaded')
       await writeFile(file, 'sources: [')

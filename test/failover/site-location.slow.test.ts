@@ -3,9 +3,10 @@
  * system identifier.
  */
 import { rm, writeFile } from 'node:fs/promises'
+import { BlockList } from 'node:net'
 import { join } from 'node:path'
 import { asyncLocalStorage } from '@temporalio/activity'
-import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { createHostActivities } from '../../activities/failover/host-steps.ts'
 import { createRestoreActivities } from '../../activities/restore/restore.ts'
 import type { Services } from '../../activities/runtime/services.ts'
@@ -15,6 +16,7 @@ import type { Config, SiteConfig } from '../../src/config/schema.ts'
 import { hostQueue } from '../../src/contract/queues-and-roles.ts'
 import { epochFolder, writeEpochFolderFile } from '../../src/failover/epoch.ts'
 import { pathExists } from '../../src/util/filesystem/missing-files.ts'
+import { resolvesToThisMachine } from '../../src/util/network/local-address.ts'
 import { temporalUnreachableError } from '../../src/util/network/temporal-connection.ts'
 import { listLocalRoles } from '../../workers/local-roles.ts'
 import { inActivity } from '../support/activity.ts'
@@ -59,6 +61,13 @@ function runStep(config: Config, step: string, site: string) {
 const listHosts = async (config: Config) => (await listLocalRoles(config, () => {})).hosts.sort()
 
 beforeAll(async () => {
+  // Node counts an IPv4-mapped address as part of the loopback range, which would defeat the stand-in for NAT.
+  const { check } = BlockList.prototype
+  vi.spyOn(BlockList.prototype, 'check').mockImplementation(function (this: BlockList, address, family) {
+    return !address.startsWith(behindNat('')) && check.call(this, address, family)
+  })
+  expect(await resolvesToThisMachine(NAT.west)).toBe(false)
+
   pair = await createPair({ restartSeconds: 3600, settings: QUIET })
 })
 afterEach(() => rm(join(epochFolder(pair.standby.config), 'site'), { force: true }))
