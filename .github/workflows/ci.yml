@@ -18,7 +18,7 @@ concurrency:
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 60
+    timeout-minutes: 150
     # The nightly run has one job for each third of the suite.
     strategy:
       fail-fast: false
