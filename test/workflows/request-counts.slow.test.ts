@@ -156,7 +156,7 @@ test('a delta names its chain, and its number of requests depends on the length 
   expect([third, await countBackup('documents', 0)]).toEqual([first + 3, first + 3])
 })
 
-test('the status makes 14 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
+test('the status makes 8 requests in ten minutes, shows a backup of another worker at once, and notices other changes', async () => {
   // The page and the notifier of another process.
   const copy = { ...config }
   const client = async () => stage.client
@@ -181,7 +181,7 @@ test('the status makes 14 requests in ten minutes, shows a backup of another wor
 
   proxy.requests.length = 0
   await rest(10)
-  expect(proxy.requests).toHaveLength(14)
+  expect(proxy.requests).toHaveLength(8)
 
   await direct.delete(manifestKey('users', id))
   await direct.delete(REPOSITORY_ID_KEY)

@@ -165,12 +165,16 @@ async function followConfig(
   page: RunningWebServer,
   initial: Config,
 ): Promise<never> {
-  const { DISCOVERY_INTERVAL_MS, loadInventories } = await import('../../config/discovery/load-inventories.ts')
+  const { createInventoryTimer, DISCOVERY_INTERVAL_MS, loadInventories } = await import(
+    '../../config/discovery/load-inventories.ts'
+  )
+  const isTimeToRead = createInventoryTimer()
   const { endpoint: written } = await readConfigSummary(options.config).catch(() => ({ endpoint: initial.temporal }))
   let shown = initial
   const refresh = async () => {
     const temporal = await selectCommandTemporal(options.config, written)
-    const config = await loadInventories(temporal.address === shown.temporal.address ? shown : { ...shown, temporal })
+    const known = temporal.address === shown.temporal.address ? shown : { ...shown, temporal }
+    const config = isTimeToRead(known) ? await loadInventories(known) : known
     if (config === shown) return
     const services = await wiring.openServices(config)
     await page.reload({ services, config, onClose: () => services.close() })

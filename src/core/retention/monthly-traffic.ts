@@ -8,6 +8,9 @@ export interface MonthlyTraffic {
   requests: number
 }
 
+/** The shortest time between the starts of two passes of the status over the objects of a bucket. */
+export const LISTING_PASS_MINUTES = 5
+
 const DAY_MS = 86_400_000
 const MONTH_MS = 30 * DAY_MS
 
@@ -18,7 +21,7 @@ const REQUESTS_PER_MINUTE_AT_REST = 2
 const BYTES_PER_LISTED_OBJECT = 320
 /** A source is assumed to keep the backups of a month, up to this number. */
 const MAX_KEPT_BACKUPS = 300
-/** At rest, one page of the listing is read each minute. */
+/** At rest, at most one page of the listing is read each minute. */
 const OBJECTS_PER_PAGE = 1_000
 /** The size of a part of an upload, and about that of a segment of a dump. */
 const BYTES_PER_REQUEST = 8 * 1024 ** 2
@@ -61,7 +64,8 @@ export function sumMonthlyTraffic(
   const checkedBytes = check ? (check.bytes * MONTH_MS) / check.intervalMs : 0
   const total = (field: keyof SourceTraffic) => sources.reduce((sum, source) => sum + source[field], 0)
   const minutes = MONTH_MS / 60_000
-  const bytesAtRest = minutes * Math.min(total('objects'), OBJECTS_PER_PAGE) * BYTES_PER_LISTED_OBJECT
+  const objectsPerMinute = Math.min(total('objects') / LISTING_PASS_MINUTES, OBJECTS_PER_PAGE)
+  const bytesAtRest = minutes * objectsPerMinute * BYTES_PER_LISTED_OBJECT
   const round = (value: number) => Number(value.toPrecision(2))
   return {
     downloadBytes: round(total('downloadBytes') + checkedBytes + bytesAtRest),

@@ -76,8 +76,10 @@ export interface AuditLink {
 
 /** The progress of `pollCatalog`. */
 export interface PollState {
-  /** The minute in which the last page was read, counted from the epoch. */
+  /** The minute of the last successful poll, counted from the epoch. */
   minute: number
+  /** The minute in which the last pass began. */
+  passMinute?: number
   /** The minute in which the stored index was last checked. */
   indexMinute: number
   /** The time of the last announced change of each source that a listing has covered. */

@@ -3,8 +3,10 @@
  * docs/repositories.md.
  *
  * The first call lists everything. After that, a source is listed again when the caller announces a change. To notice
- * all other changes, one page of the listing is read per minute, in passes over the whole repository.
+ * all other changes, one page of the listing is read per minute, in passes over the whole repository. A short pass is
+ * followed by a pause.
  */
+import { LISTING_PASS_MINUTES } from '../../core/retention/monthly-traffic.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import type { ObjectPage } from '../stores/store.ts'
 import { readGeneration } from './index-cache.ts'
@@ -54,13 +56,16 @@ async function refreshCache(context: PollContext, changedAt: ReadonlyMap<string,
     poll.changedAt.set(source, at)
   })
   if (poll.minute === minute) return
-  if (minute - poll.indexMinute < INDEX_INTERVAL_MINUTES) poll.pass = await readNextPage(context, poll.pass)
-  else {
+  if (minute - poll.indexMinute >= INDEX_INTERVAL_MINUTES) {
     // Other listings in this process are served from memory, so only this step keeps the index useful for the command
     // line.
     cache.index = await readGeneration(context, cache.index)
     await updateIndex(context, cache)
     poll.indexMinute = minute
+  } else if (poll.pass) poll.pass = await readNextPage(context, poll.pass)
+  else if (Math.abs(minute - (poll.passMinute ?? 0)) >= LISTING_PASS_MINUTES) {
+    poll.pass = await readNextPage(context, undefined)
+    poll.passMinute = minute
   }
   poll.minute = minute
 }

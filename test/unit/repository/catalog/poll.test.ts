@@ -51,6 +51,16 @@ it('makes one request per minute, however often it is called, and never returns 
   expect(countRequests() - before).toBe(70)
 })
 
+it('reads a repository that fits on one page only every five minutes', async () => {
+  for (const key of (await keysIn(store, '')).slice(PAGE_SIZE)) await store.delete(key)
+  await pollFor(PASS_MINUTES)
+  const before = countRequests()
+  await store.delete(manifestKey('a-b', idOf(1)))
+  expect(await pollFor(PASS_MINUTES)).toEqual(await catalogOn(store).scan())
+  await pollFor(3 * PASS_MINUTES)
+  expect(countRequests() - before).toBe(4)
+})
+
 it('lists a source at once if a change is announced, but only once per change', async () => {
   await addPoint(store, idOf(4), { source: 'c' })
   expect((await poll({ c: '2026-01-01T00:00:01Z' })).points).toHaveLength(10)
