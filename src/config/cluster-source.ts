@@ -3,15 +3,16 @@ import { getTraits } from '../drivers/registry.ts'
 import { resolveConnection } from '../postgres/connection/configured-connection.ts'
 import { splitServers } from '../postgres/connection/connection-parameters.ts'
 import { formatServers, parseConnection } from '../postgres/connection/conninfo.ts'
+import { isLoopbackOrSocket } from '../util/network/local-address.ts'
 import type { Config, SourceConfig } from './schema.ts'
 
 /** Addresses are compared, because a clone has the system identifier of its original. */
 async function locateServer(source: SourceConfig): Promise<string> {
   const traits = getTraits(source)
   const params = parseConnection(await resolveConnection(traits))
-  const servers = formatServers(splitServers(params))
-  const isLocal = /^(\/|localhost:|127\.|::1:)/.test(servers)
-  return traits.group ?? [servers, params['holdfast_ssh'] ?? (isLocal && source.host)].join()
+  const servers = splitServers(params)
+  const isLocal = servers.some(({ hostaddr = '', host = hostaddr }) => isLoopbackOrSocket(host))
+  return traits.group ?? [formatServers(servers), params['holdfast_ssh'] ?? (isLocal && source.host)].join()
 }
 
 /**

@@ -6,6 +6,7 @@ import { getHostSite, getSourceConfig } from './lookup.ts'
 import { type Config, type FailoverGroupConfig, isCluster, usesPgbackrest } from './schema.ts'
 import { getTraits } from '../drivers/registry.ts'
 import type { NodeConfig } from '../postgres/patroni/config.ts'
+import { isLoopback } from '../util/network/local-address.ts'
 import { listGroupServers } from './nodes.ts'
 
 /**
@@ -25,7 +26,7 @@ export function listSiteNames(config: Config): string[] {
 }
 
 const isOnOneMachine = ({ sites }: FailoverGroupConfig): boolean =>
-  new Set(Object.values(sites).map(({ address }) => address.replace(/^(127\.[\d.]+|::1)$/, 'localhost'))).size === 1
+  new Set(Object.values(sites).map(({ address }) => (isLoopback(address) ? 'localhost' : address))).size === 1
 
 /** Returns the names of the sources that back up a failover group. */
 export const listGroupSources = ({ sources, failoverGroups }: Config, group: string): string[] =>

@@ -4,7 +4,7 @@
  */
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { resolvesToThisMachine } from '../../util/network/local-address.ts'
+import { isLoopbackOrSocket, resolvesToThisMachine } from '../../util/network/local-address.ts'
 import { queryRows } from '../../postgres/connection/client.ts'
 import { detectClusterManager } from '../../postgres/replication/cluster-managers.ts'
 import { listConfiguredServers, parseConnection } from '../../postgres/connection/conninfo.ts'
@@ -135,7 +135,7 @@ export async function requireLocalServer(
 async function namesThisMachine(connection: string): Promise<boolean> {
   const bastion = getBastion(parseConnection(connection))
   for (const { host = '', hostaddr: address = host } of listConfiguredServers(connection)) {
-    const isRelative = /^([/@]|127\.|::1$|localhost$|$)/.test(address)
+    const isRelative = isLoopbackOrSocket(address)
     if (await resolvesToThisMachine(isRelative ? (bastion?.host ?? 'localhost') : address)) return true
   }
   return false

@@ -1,6 +1,7 @@
 /** Checks the sources and their PostgreSQL servers. */
 import { join } from 'node:path'
 import { TLSSocket } from 'node:tls'
+import { isLoopbackOrSocket } from '../../util/network/local-address.ts'
 import { listArchiveOwners, listPostgresSources } from '../../config/lookup.ts'
 import {
   type Config,
@@ -325,7 +326,7 @@ async function isOnlyOnOtherHost(
   const params = await resolveConnection(source)
     .then(parseConnection)
     .catch((): ConnectionParams => ({}))
-  return /^([/@]|127\.|::1$|localhost$|$)/.test(params['hostaddr'] ?? params['host'] ?? '')
+  return isLoopbackOrSocket(params['hostaddr'] ?? params['host'] ?? '')
 }
 
 /**

@@ -1,11 +1,5 @@
 /** Decides whether a connection that leaves this machine is encrypted and authenticates the server. Performs no I/O. */
-
-/** Returns true for Unix sockets and loopback addresses. */
-function isLocalHost(host: string): boolean {
-  return (
-    host.startsWith('/') || host === '' || host === 'localhost' || host === '::1' || /^127(\.\d{1,3}){3}$/.test(host)
-  )
-}
+import { isLoopbackOrSocket } from '../../util/network/local-address.ts'
 
 /** The result of a TLS check. `next` describes the fix, and is set only if the check failed. */
 interface TlsVerdict {
@@ -24,7 +18,7 @@ export function checkPostgresTls(session: {
   hasBastion?: boolean
 }): TlsVerdict {
   const { host, sslmode, encrypted, hasBastion } = session
-  if (isLocalHost(host))
+  if (isLoopbackOrSocket(host))
     return { detail: `${host || 'a local socket'} stays on ${hasBastion ? 'the bastion' : 'this machine'}` }
   if (!encrypted)
     return {
@@ -44,7 +38,7 @@ export function checkPostgresTls(session: {
 export function checkUrlTls(url: string): TlsVerdict {
   const { protocol, hostname } = new URL(url)
   if (protocol === 'https:') return { detail: `${url} is encrypted` }
-  if (isLocalHost(hostname.replace(/^\[|\]$/g, ''))) return { detail: `${url} stays on this machine` }
+  if (isLoopbackOrSocket(hostname)) return { detail: `${url} stays on this machine` }
   return {
     detail: `${url} is not encrypted`,
     next: 'use its https address; set caFile if its certificate is not from a public authority',
@@ -54,7 +48,7 @@ export function checkUrlTls(url: string): TlsVerdict {
 export function checkTemporalTls(address: string, tls: boolean): TlsVerdict {
   if (tls) return { detail: `${address} is encrypted` }
   const host = address.replace(/:\d+$/, '').replace(/^\[|\]$/g, '')
-  if (isLocalHost(host)) return { detail: `${address} stays on this machine` }
+  if (isLoopbackOrSocket(host)) return { detail: `${address} stays on this machine` }
   return {
     detail: `${address} is not encrypted`,
     next: 'enable TLS in the Temporal environment profile: TEMPORAL_TLS=true, or TEMPORAL_CONFIG_FILE',

@@ -30,6 +30,9 @@ const isLoopbackAddress = matchAddressRanges(['127.0.0.0/8', '::1'])
 /** Returns true for `localhost` and the loopback addresses. */
 export const isLoopback = (host: string): boolean => host === 'localhost' || isLoopbackAddress(host)
 
+/** Returns true for a loopback host, the path or abstract name of a Unix socket, and libpq's empty default host. */
+export const isLoopbackOrSocket = (host: string): boolean => /^([/@]|$)/.test(host) || isLoopback(host)
+
 /** Returns true for link-local addresses and those of cloud metadata services, which hand out credentials. */
 export const isMetadataAddress = matchAddressRanges([
   '169.254.0.0/16',
