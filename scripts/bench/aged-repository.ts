@@ -58,7 +58,8 @@ type Simulation = Awaited<ReturnType<typeof openSimulation>>
  * Writes the state after `days` of backups every 15 minutes, which end now, and a month of WAL.
  *
  * @returns The lowest and highest number of recovery points in the last week, the bytes of the audit log with its
- *   deletion records, and the bytes that the lists of kept recovery points would have added to it.
+ *   deletion records, the part of those bytes that is in the reports of runs, and the bytes that the lists of kept
+ *   recovery points would have added.
  */
 export async function ageRepository(options: AgingOptions) {
   const simulation = await openSimulation(options)
@@ -112,7 +113,7 @@ export async function ageRepository(options: AgingOptions) {
 async function openSimulation(options: AgingOptions) {
   const { folder, repositoryId, samples } = options
   const clock = { now: new Date() }
-  const totals = { auditBytes: 0, keepListBytes: 0 }
+  const totals = { auditBytes: 0, reportBytes: 0, keepListBytes: 0 }
   const write = (key: string, body: Buffer = Buffer.alloc(0)) => {
     const file = join(folder, key)
     mkdirSync(dirname(file), { recursive: true })
@@ -128,6 +129,7 @@ async function openSimulation(options: AgingOptions) {
     const at = clock.now.toISOString()
     const run = { workflow, workflowId: `${workflow}/${samples.full.source}/logical-${at}`, runId: randomUUID() }
     const record = { ...run, at, subject: samples.full.source, outcome: 'success', report }
+    totals.reportBytes += JSON.stringify(report).length
     return catalog.appendAuditRecord(getLocalAuditWriter(repositoryId), record)
   }
   return { ...context, catalog, clock, totals, write, audit }

@@ -36,11 +36,11 @@ export async function benchYear(bench: Bench): Promise<void> {
   await early.up.stop({ graceMs: 60_000 })
   const late = await measureDay(stack, samples, 365)
 
-  const { auditBytes, keepListBytes, points } = late.aged
+  const { auditBytes, reportBytes, keepListBytes, points } = late.aged
   const names = {
     name: 'audit log after a year, with its deletion records',
     against: 'the same log with the first 100 kept recovery points in each retention record',
-    limit: `one record for each backup and each deletion; ${points.join(' to ')} recovery points are kept`,
+    limit: `signed records without reports would have ${formatBytes(auditBytes - reportBytes)}; ${points.join(' to ')} recovery points are kept`,
   }
   bench.add(buildBytesRow(names, [auditBytes], [auditBytes + keepListBytes], 0.1))
   for (const command of ['backup', 'status', 'audit page'] as const)
