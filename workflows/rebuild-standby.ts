@@ -6,7 +6,7 @@ import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
 import { awaitStreaming, liftSynchronous, recordEvidence } from './failover-steps/rejoin.ts'
 import { NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner, type GroupJob } from './failover-steps/step-runner.ts'
-import { control, siteWorker } from './lib/activity-options.ts'
+import { control, siteWorker, WHILE_REPLAYING } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
 import { unlessEmpty } from './lib/run-state.ts'
@@ -110,7 +110,7 @@ function tryRestartStandby(job: GroupJob): Promise<boolean> {
   const { group, from: primary, fromHost, to: site, toHost, epoch } = job.plan
   const restart = async () => {
     await siteWorker(toHost).raiseStandbySettings({ group, site, primary, epoch }, site)
-    await siteWorker(toHost).unfence({ group, site, epoch }, site)
+    await siteWorker(toHost, WHILE_REPLAYING).unfence({ group, site, epoch }, site)
     await awaitStreaming(job, { site, primary, timeoutMs: RESTART_TIMEOUT_MS }, fromHost)
     return true
   }

@@ -6,6 +6,7 @@ import { blake3 } from '@napi-rs/blake-hash'
 import { getHostSite } from '../../src/config/lookup.ts'
 import type { Config, FailoverGroupConfig, TrafficConfig } from '../../src/config/schema.ts'
 import {
+  describeSiteRole,
   type FailoverMode,
   type FailoverPlan,
   listFindings,
@@ -286,7 +287,7 @@ function summarizeLag(
     return {
       ...positions,
       known: true,
-      text: 'the old primary is down, but its WAL can be read, and is archived first',
+      text: `the old primary ${describeSiteRole(old)}. Its WAL can be read, and is archived first`,
     }
   return { ...positions, known: false, text: `unknown lag: ${lag.reason ?? 'no answer'}` }
 }

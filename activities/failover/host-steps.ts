@@ -186,12 +186,22 @@ const HOST_STEPS = {
    * Waits until the standby has replayed the old primary's WAL. Without a target position, waits until no more WAL
    * arrives.
    *
-   * @throws LAG_TOO_LARGE if the replay does not reach the target position in time, unless `mayMiss` applies.
+   * @throws LAG_TOO_LARGE if the replay does not reach its end, unless `mayMiss` applies. The wait for `mustReach` ends
+   *   after `timeoutMs`, so that an operator can still roll back. The other waits go on while the standby catches up.
    */
   async awaitReplay({ site }: SiteJob, { mustReach, mustPass, mayMiss, timeoutMs = 60_000 }: ReplayTarget) {
     if (mustReach) return { replayedLsn: await awaitReplayPast(site, mustReach, timeoutMs), reached: true }
-    const { replayedLsn, reached } = await awaitReplayEnd(site, { quietMs: REPLAY_IDLE_MS, timeoutMs, mustPass })
+    const wait = { quietMs: REPLAY_IDLE_MS, timeoutMs, mustPass }
+    const { replayedLsn, reached, isReceiving } = await awaitReplayEnd(site, wait)
     if (reached || mayMiss) return { replayedLsn, reached }
+    if (mustPass === undefined)
+      throw errors.lagTooLarge(
+        `site ${site.name} has replayed the WAL up to ${replayedLsn}, and ${isReceiving ? 'still receives more, so the old primary may be running' : 'it is unknown whether more will follow'}`,
+        {
+          object: site.name,
+          next: 'make sure that the old primary is stopped, then run: holdfast run retry-step <run> <step> --reason <text>',
+        },
+      )
     throw errors.lagTooLarge(
       `site ${site.name} has replayed the WAL up to ${replayedLsn}, but the old primary wrote past ${mustPass}`,
       {

@@ -354,6 +354,17 @@ export interface SynchronousEvidence {
 export type PortState = 'answers' | 'refused' | 'no answer'
 
 /**
+ * Describes what a probe has observed of a site's server, as the rest of a sentence: `is a standby`. The role `down`
+ * also covers a server that may only be slow.
+ */
+export function describeSiteRole(facts: SiteFacts | undefined): string {
+  if (!facts?.reachable) return 'is in an unknown state'
+  if (facts.role !== 'down') return `is a ${facts.role}`
+  if (facts.isReplica && facts.running) return 'has no leader'
+  return facts.running ? 'runs, but did not answer' : 'is down'
+}
+
+/**
  * The state of one site, as reported by the worker on its host. `reachable` is false if that worker did not answer in
  * time.
  */

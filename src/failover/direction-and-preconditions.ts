@@ -3,7 +3,7 @@
  * Performs no I/O.
  */
 import type { FailoverGroupConfig } from '../config/schema.ts'
-import type { FailoverMode, FailoverPlan, SiteFacts } from '../contract/failover.ts'
+import { describeSiteRole, type FailoverMode, type FailoverPlan, type SiteFacts } from '../contract/failover.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { adviseOnTwoPrimaries } from './promotion-records.ts'
 
@@ -138,7 +138,7 @@ function checkStandby(to: string, target: SiteFacts | undefined): PlanChecks {
       blocking: true,
       detail: standby
         ? `${to} is a standby on timeline ${target.timeline}`
-        : `${to} is ${target?.role ?? 'unknown'}${target?.reason ? `: ${target.reason}` : ''}`,
+        : `${to} ${describeSiteRole(target)}${target?.reason ? `: ${target.reason}` : ''}`,
     },
     {
       id: 'not-fenced',

@@ -213,3 +213,20 @@ test('a suspended WAL receiver on the standby blocks a planned fence but not an 
   await unfenceSite(east, ++epoch)
   expect(await pair.primary.query("select id from writes where id = 'unseen'")).toHaveLength(1)
 })
+
+test('lifting a fence does not kill a running server that refuses its connection', async () => {
+  const before = await readPidFile(east)
+  const refused = { ...east, database: { ...east.database, dbname: 'missing' } }
+  await expect(unfenceSite(refused, ++epoch, { timeoutMs: 500 })).rejects.toMatchObject({ code: 'PROCESS_TIMEOUT' })
+  expect(await readPidFile(east)).toEqual(before)
+})
+
+test('lifting a fence replaces a hung server that was asked to stop', async () => {
+  const pid = (await readPidFile(east))?.pid as number
+  process.kill(pid, 'SIGSTOP')
+  const isSuspended = async () => /^State:\s+T/m.test(await readFile(`/proc/${pid}/status`, 'utf8'))
+  await until(isSuspended, { timeoutMs: 60_000, label: 'the postmaster to be suspended' })
+  process.kill(pid, 'SIGINT')
+  expect(await unfenceSite(east, ++epoch)).toMatchObject({ role: 'primary' })
+  expect((await readPidFile(east))?.pid).not.toBe(pid)
+})

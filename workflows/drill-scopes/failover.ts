@@ -1,7 +1,7 @@
 /** The drill scope `failover`: fails the production group over, stays at the other site, and fails back. */
 import { CancellationScope, isCancellation, sleep } from '@temporalio/workflow'
 import type { CheckOutcome, DrillFindings } from '../../src/contract/drills.ts'
-import type { SwitchReport } from '../../src/contract/failover.ts'
+import { describeSiteRole, type SwitchReport } from '../../src/contract/failover.ts'
 import type { WorkflowInput } from '../../src/contract/inputs.ts'
 import { preemptSignal } from '../../src/contract/updates-and-signals.ts'
 import { parseDurationMs } from '../../src/core/format.ts'
@@ -177,6 +177,6 @@ async function checkReturn(group: string, sites: Record<string, string | string[
     }
   if (facts[primary]?.role === 'primary' && facts[standby]?.role === 'standby')
     return { ok: true, detail: `${primary} is the primary of ${group}, and ${standby} is its standby.` }
-  const found = `${primary} is ${facts[primary]?.role}, and ${standby} is ${facts[standby]?.role}`
+  const found = `${primary} ${describeSiteRole(facts[primary])}, and ${standby} ${describeSiteRole(facts[standby])}`
   return { ok: false, detail: `${group} is not in its normal state: ${found}. Run: holdfast standby check ${group}` }
 }

@@ -8,7 +8,7 @@ import type {
   PromoteSummary,
   SwitchReport,
 } from '../../src/contract/failover.ts'
-import { siteWorker } from '../lib/activity-options.ts'
+import { siteWorker, WHILE_REPLAYING } from '../lib/activity-options.ts'
 import { getPromotionRetryOptions } from './fence-or-attest.ts'
 import { type RejoinOutcome, runOnOldHost } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
@@ -75,7 +75,7 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
     'awaitReplay',
     loss,
     () =>
-      siteWorker(plan.toHost).awaitReplay(
+      siteWorker(plan.toHost, WHILE_REPLAYING).awaitReplay(
         { group: plan.group, site: plan.to, mayMiss: acceptLoss, mustPass, timeoutMs },
         plan.to,
       ),

@@ -4,7 +4,7 @@
  */
 import type { FailoverPlan, SiteFacts } from '../../src/contract/failover.ts'
 import { parseLsn } from '../../src/core/wal/lsns.ts'
-import { siteWorker } from '../lib/activity-options.ts'
+import { siteWorker, WHILE_REPLAYING } from '../lib/activity-options.ts'
 import type { GroupJob } from './step-runner.ts'
 import { tolerate } from '../lib/failure.ts'
 
@@ -58,7 +58,7 @@ export async function unfenceHosts(
 ): Promise<void> {
   for (const host of hosts) {
     const awaitsLeader = hosts.length > 1 ? host === hosts.at(-1) : undefined
-    await siteWorker(host, { startToCloseTimeout: '10m' }).unfence({ ...input, awaitsLeader })
+    await siteWorker(host, WHILE_REPLAYING).unfence({ ...input, awaitsLeader })
   }
 }
 

@@ -251,6 +251,9 @@ export const siteWorker = (host: string, overrides: ActivityOptions = {}) =>
     ...overrides,
   })
 
+/** The options of an activity that waits for as long as a server replays WAL, and has its own limit for a standstill. */
+export const WHILE_REPLAYING: ActivityOptions = { startToCloseTimeout: '24h' }
+
 /**
  * Returns a proxy that runs rollback activities with unlimited retries on `host`, or on any data worker if `host` is
  * undefined.

@@ -7,6 +7,7 @@ import { basename, join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { findRunningInstance } from '../../postgres/instance/isolated-instance.ts'
+import { readPostmasterStatus } from '../../postgres/server/server-state.ts'
 import { processesIn, signalAll } from '../../util/process/find-processes.ts'
 import { processExists } from '../../util/process/procfs.ts'
 import { run } from '../../util/process/run.ts'
@@ -160,6 +161,48 @@ export async function listServerProcesses(site: Site): Promise<{ pid: number; ti
     return { pid, title: line.replaceAll('\0', ' ').trim() }
   })
   return (await Promise.all(titles)).filter(({ title }) => title !== '')
+}
+
+/** Matches the title of the process that replays WAL, such as `postgres: startup recovering 00000001…`. */
+export const STARTUP_TITLE = /^postgres: (.*: )?startup\b/
+
+/** The bits of SIGINT, SIGQUIT and SIGTERM in a signal mask. See proc_pid_status(5). */
+const SHUTDOWN_SIGNAL_MASK = 0x4006n
+
+/**
+ * Returns true if the postmaster runs, and was not asked to stop. It may still be starting, or be too busy to answer.
+ */
+export async function isServerStayingUp(site: Site): Promise<boolean> {
+  const postmaster = await findRunningInstance(site.dataDir)
+  if (!postmaster) return false
+  // A postmaster that hangs has not noted the request in its PID file.
+  const status = await readFile(`/proc/${postmaster.pid}/status`, 'utf8').catch(() => '')
+  const pending = BigInt(`0x${/^ShdPnd:\s*(\w+)/m.exec(status)?.[1] ?? 0}`)
+  return (pending & SHUTDOWN_SIGNAL_MASK) === 0n && (await readPostmasterStatus(site.dataDir)) !== 'stopping'
+}
+
+/**
+ * Polls `check` after the start of a server, and returns its result. The wait goes on while the server replays WAL
+ * before it accepts connections, as after a crash.
+ *
+ * @throws PROCESS_TIMEOUT after `timeoutMs` without a further WAL segment.
+ */
+export function awaitServerStart<T>(
+  site: Site,
+  check: () => Promise<T | false>,
+  options: { timeoutMs: number; label: string },
+): Promise<T> {
+  // Only the furthest segment counts, without its timeline, because a standby that lacks WAL tries the same ones again.
+  let furthest = ''
+  const poll = async () => {
+    const result = await check()
+    if (result || (await readPostmasterStatus(site.dataDir)) !== 'starting') return result
+    const startup = (await listServerProcesses(site)).find(({ title }) => STARTUP_TITLE.test(title))
+    const [, segment = ''] = / [0-9A-F]{8}([0-9A-F]{16})$/.exec(startup?.title ?? '') ?? []
+    if (segment > furthest) furthest = segment
+    return false
+  }
+  return until(poll, { ...options, everyMs: 100, signal: site.signal, getProgress: () => furthest })
 }
 
 async function isCleanlyShutDown(site: Site): Promise<boolean> {

@@ -4,21 +4,13 @@
  */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import { until } from '../../util/concurrency/wait.ts'
+import { hasErrorCode } from '../../core/errors.ts'
+import { readPostmasterStatus } from '../../postgres/server/server-state.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/fence-site.ts'
-import { awaitNoProcesses, killSiteProcesses } from '../fence/stop-server.ts'
-import {
-  findLeader,
-  inspectSite,
-  listSitePids,
-  querySite,
-  readNodeRole,
-  type Site,
-  type SiteState,
-  withSite,
-} from '../site.ts'
+import { awaitNoProcesses, awaitServerStart, isServerStayingUp, killSiteProcesses } from '../fence/stop-server.ts'
+import { findLeader, inspectSite, querySite, readNodeRole, type Site, type SiteState, withSite } from '../site.ts'
 import { isPromoted } from './promote.ts'
 import { listPromotionIntents, removePromotionIntents } from '../promotion-records.ts'
 import { resumeRestoreCommand } from './stalled-restore-command.ts'
@@ -79,28 +71,35 @@ async function restart(site: Site, epoch: number): Promise<void> {
  * answers. Idempotent. To avoid two primaries, call `revokePromotion` on the standby first.
  *
  * @param epoch - The fencing token. It must be higher than the token that the failover used.
- * @param options - With `awaitsLeader`, also waits until Patroni has elected a node of the site.
+ * @param options - With `awaitsLeader`, also waits until Patroni has elected a node of the site. `timeoutMs` limits
+ *   the time without progress.
  * @throws EPOCH_STALE if a newer workflow run has taken over the site.
  */
-export async function unfenceSite(site: Site, epoch: number, { awaitsLeader = false } = {}): Promise<SiteState> {
+export async function unfenceSite(
+  site: Site,
+  epoch: number,
+  { awaitsLeader = false, timeoutMs = 120_000 } = {},
+): Promise<SiteState> {
   await raiseEpoch(site, epoch)
   const before = await inspectSite(site)
   if (before.role === 'down') {
-    // A server that runs but does not answer is shutting down. A shutdown cannot be cancelled, so kill the server and
-    // start it again.
-    if ((await listSitePids(site)).length > 0) await killSiteProcesses(site, epoch)
+    // A shutdown cannot be cancelled, so that server is killed and started again. A server that is only busy, or that an
+    // earlier attempt has started, would have to begin a crash recovery.
+    if (!(await isServerStayingUp(site))) await killSiteProcesses(site, epoch)
     await unblockStart(site, epoch)
   }
   if (isPatroni(site)) await resumeAfterFence(site, epoch)
   await runSupervisorCommand(site, epoch, 'unmask')
-  await runSupervisorCommand(site, epoch, 'start')
-  return until(
-    async () => {
-      const state = await inspectSite(site)
-      return state.role !== 'down' && (!awaitsLeader || (await hasLeader(site))) && state
-    },
-    { timeoutMs: 120_000, everyMs: 100, label: `site ${site.name} to answer`, signal: site.signal },
-  )
+  await runSupervisorCommand(site, epoch, 'start').catch(async (error: unknown) => {
+    // A supervisor may report a long recovery as a failed start.
+    const isStarting = (await isServerStayingUp(site)) && (await readPostmasterStatus(site.dataDir)) === 'starting'
+    if (!isStarting || !hasErrorCode(error, 'PROCESS_FAILED', 'PROCESS_TIMEOUT')) throw error
+  })
+  const inspectIfAnswering = async () => {
+    const state = await inspectSite(site)
+    return state.role !== 'down' && (!awaitsLeader || (await hasLeader(site))) && state
+  }
+  return awaitServerStart(site, inspectIfAnswering, { timeoutMs, label: `site ${site.name} to answer` })
 }
 
 async function hasLeader(site: Site): Promise<boolean> {

@@ -206,13 +206,15 @@ export interface ReplayEnd {
   replayedLsn: string
   receivedLsn?: string
   reached: boolean
+  isReceiving?: boolean
 }
 
 /**
  * Waits until the standby has replayed past the LSN `mustPass`. Without `mustPass`, waits until no WAL has arrived or
  * been replayed for `quietMs`, which must exceed the standby's `wal_retrieve_retry_interval`.
  *
- * @returns The last position, with `reached: false` after `timeoutMs` (default: 2 minutes).
+ * @returns The last position, with `reached: false` after `timeoutMs` (default: 2 minutes) in which the standby did not
+ *   catch up. `isReceiving` is then true if WAL was still being streamed to it.
  * @throws STANDBY_UNHEALTHY if the site is not a standby or its replay is paused.
  */
 export async function awaitReplayEnd(
@@ -222,11 +224,14 @@ export async function awaitReplayEnd(
   const { quietMs, mustPass, timeoutMs = 120_000 } = options
   let last: ReplayEnd | undefined
   let since = Date.now()
+  let receivedAt = Number.NEGATIVE_INFINITY
+  const isReceiving = () => Date.now() - receivedAt < quietMs
   const poll = async (): Promise<ReplayEnd | false> => {
     const now = await readReplayPosition(standby)
     if (mustPass !== undefined && parseLsn(now.replayedLsn) > parseLsn(mustPass)) return { ...now, reached: true }
     if (last?.replayedLsn !== now.replayedLsn || last.receivedLsn !== now.receivedLsn) since = Date.now()
     else await endRecoveryConflicts(standby)
+    if (last && last.receivedLsn !== now.receivedLsn) receivedAt = Date.now()
     last = now
     return mustPass === undefined && Date.now() - since >= quietMs && { ...now, reached: true }
   }
@@ -236,10 +241,12 @@ export async function awaitReplayEnd(
       everyMs: 50,
       label: `site ${standby.name} to replay all WAL`,
       signal: standby.signal,
+      // A backlog has an end. The WAL of a primary that still runs has none.
+      getProgress: () => (isReceiving() ? undefined : last?.replayedLsn),
     })
   } catch (error) {
     // After the timeout, the operator decides whether the missing WAL may be lost.
-    if (last && hasErrorCode(error, 'PROCESS_TIMEOUT')) return last
+    if (last && hasErrorCode(error, 'PROCESS_TIMEOUT')) return { ...last, isReceiving: isReceiving() }
     throw error
   }
 }

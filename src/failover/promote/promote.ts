@@ -142,12 +142,16 @@ export async function isPromoted(site: Site): Promise<boolean> {
   return !(await pathExists(join(site.dataDir, 'standby.signal')))
 }
 
+/** PostgreSQL first replays all WAL that it can get, so the wait goes on while the replay advances. */
 function awaitEndOfRecovery(site: Site, timeoutMs: number) {
+  let replayedLsn: string | undefined
   const readIfPromoted = async () => {
     const position = await withSite(site, readPosition)
+    replayedLsn = position.lsn ?? undefined
     return !position.standby && position
   }
-  return until(readIfPromoted, { timeoutMs, label: `site ${site.name} to leave recovery`, signal: site.signal })
+  const label = `site ${site.name} to leave recovery`
+  return until(readIfPromoted, { timeoutMs, label, signal: site.signal, getProgress: () => replayedLsn })
 }
 
 async function requestPromotion(site: Site, epoch: number, timeoutMs: number): Promise<void> {

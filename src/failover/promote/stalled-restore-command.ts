@@ -20,7 +20,7 @@ import { sendSignal } from '../../util/process/procfs.ts'
 import { readSiteControlData } from '../control-data.ts'
 import { listDescendants } from '../epoch.ts'
 import { runSupervisorCommand } from '../fence/fence-site.ts'
-import { killSiteProcesses, listServerProcesses } from '../fence/stop-server.ts'
+import { awaitServerStart, killSiteProcesses, listServerProcesses, STARTUP_TITLE } from '../fence/stop-server.ts'
 import { readPosition, type Site, withSite } from '../site.ts'
 
 const POLL_MS = 1_000
@@ -34,7 +34,6 @@ const RESTART_TIMEOUT_MS = 180_000
 /** The second line marks the first as temporary. ALTER SYSTEM would discard a comment. */
 const OVERRIDE = "restore_command = ''\nholdfast.restore_command_suspended = 'on'\n"
 const OVERRIDE_LINES = /^(restore_command = ''\n)?holdfast\.restore_command_suspended = .*\n?/gm
-const STARTUP_TITLE = /^postgres: (.*: )?startup\b/
 
 const autoConfPath = (site: Site) => join(site.dataDir, 'postgresql.auto.conf')
 const removeOverride = (text: string) => text.replace(OVERRIDE_LINES, '')
@@ -128,15 +127,10 @@ async function findRestoreCall(site: Site): Promise<number | undefined> {
 }
 
 async function restartStandby(site: Site, epoch: number): Promise<void> {
-  const wait = (condition: () => Promise<boolean>, verb: string) =>
-    until(condition, {
-      timeoutMs: RESTART_TIMEOUT_MS,
-      everyMs: 50,
-      label: `site ${site.name} to ${verb}`,
-      signal: site.signal,
-    })
+  const timeoutMs = RESTART_TIMEOUT_MS
+  const hasStopped = async () => !(await listServerProcesses(site)).some(({ title }) => title.startsWith('postgres: '))
   await runSupervisorCommand(site, epoch, 'stop')
-  await wait(async () => !(await listServerProcesses(site)).some(({ title }) => title.startsWith('postgres: ')), 'stop')
+  await until(hasStopped, { timeoutMs, label: `site ${site.name} to stop`, signal: site.signal })
   // The command may ignore SIGTERM.
   await killSiteProcesses(site, epoch)
   // PostgreSQL removes standby.signal before its last call of the command. Without the file, it would become a primary
@@ -147,7 +141,8 @@ async function restartStandby(site: Site, epoch: number): Promise<void> {
     await giveToPostgres(signalFile, site.osUser)
   }
   await runSupervisorCommand(site, epoch, 'start')
-  await wait(() => isAnswering(site), 'answer after its restart without restore_command')
+  const label = `site ${site.name} to answer after its restart without restore_command`
+  await awaitServerStart(site, () => isAnswering(site), { timeoutMs, label })
 }
 
 const isAnswering = (site: Site) => withSite(site, readPosition).then(Boolean, () => false)

@@ -24,6 +24,10 @@ const getPidFile = (dataDir: string): string => join(dataDir, 'postmaster.pid')
 const readPidFile = async (dataDir: string): Promise<string[] | undefined> =>
   (await readFile(getPidFile(dataDir), 'utf8').catch(ifMissing(undefined)))?.split('\n')
 
+/** Returns the status line of the PID file: `starting`, `ready`, `standby` or `stopping`. Undefined if there is none. */
+export const readPostmasterStatus = async (dataDir: string): Promise<string | undefined> =>
+  (await readPidFile(dataDir))?.[7]?.trim()
+
 /** Returns the state of the server of a data directory, without connecting to it. */
 export async function readServerState(dataDir: string): Promise<ServerState> {
   const lines = await readPidFile(dataDir)
@@ -88,7 +92,7 @@ export async function requireNoHiddenServer(dataDir: string, wait?: { signal?: A
   const deadline = Date.now() + STOP_TIMEOUT_MS
   const isAtStandstill = watchForStandstill(dataDir, STOP_TIMEOUT_MS)
   const hasStopped = async () => {
-    const isStopping = (await readPidFile(dataDir))?.[7]?.trim() === 'stopping'
+    const isStopping = (await readPostmasterStatus(dataDir)) === 'stopping'
     if ((await readServerState(dataDir)) !== 'hidden') return true
     if (wait && (isStopping ? !(await isAtStandstill()) : Date.now() < deadline)) return false
     throw errors.sourceLocked(

@@ -14,8 +14,11 @@ interface UntilOptions {
   /** A description of the awaited condition. It completes the timeout message "waited 5 s for …". */
   label: string
   signal?: AbortSignal
-  /** Called after each unsuccessful check. Whenever its result changes, `timeoutMs` starts again. */
-  getProgress?(): number | string
+  /**
+   * Called after each unsuccessful check. Whenever its result changes, `timeoutMs` starts again. Undefined means that
+   * nothing was observed, and is no change.
+   */
+  getProgress?(): number | string | undefined
 }
 
 /**
@@ -47,7 +50,7 @@ export async function until<T>(
       const found = await Promise.race([asPolling(check), interrupted])
       if (found !== undefined && found !== false) return found
       const previous = progress
-      progress = getProgress?.()
+      progress = getProgress?.() ?? previous
       if (progress !== previous) timer.refresh()
       await Promise.race([delay(everyMs, undefined, { signal: ended.signal }), interrupted])
     }

@@ -111,6 +111,15 @@ describe('the target site', () => {
     expect(blocked('planned', facts('primary'), west)).toEqual(blocks)
   })
 
+  it.each([
+    ['west is down', facts('down')],
+    ['west runs, but did not answer: timeout expired', facts('down', { running: true, reason: 'timeout expired' })],
+    ['west is in an unknown state: activity ScheduleToStart timeout', GONE],
+  ])('is described by what was observed: %s', (detail, west) => {
+    const { checks } = ask('planned', facts('primary'), west)
+    expect(checks.find(({ id }) => id === 'standby-healthy')).toMatchObject({ detail })
+  })
+
   it('of a rebuild is the site that accepts no writes, and only its host must respond', () => {
     const down = facts('down', { isFenced: true, epoch: 4 })
     expect(ask('rebuild', facts('primary'), down)).toMatchObject({ from: 'east', to: 'west', epoch: 5 })
