@@ -5,9 +5,11 @@ import {
   CHECK_PARTS,
   formatRepairCommand,
   formatRepositoryCheck,
+  isBeyondRepair,
   type RepositoryCheck,
   type ScopeDamage,
   sumCheckCounts,
+  UNREPAIRED_DAMAGE_GUIDE,
 } from '../src/contract/repository-check.ts'
 import { isScheduledRun } from './backup.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
@@ -60,9 +62,7 @@ export const checkRepository = defineWorkflow('checkRepository', {
       throw workflowFailure('INTEGRITY', `The check found damage.\n${lines.join('\n')}`, {
         object: worst.repository,
         details: { repositories },
-        next: input.repair
-          ? 'take a new backup, and see docs/repositories.md#damage-that-cannot-be-repaired'
-          : `repair it from a replica: ${formatRepairCommand(worst.repository)}`,
+        next: adviseOnDamage(worst, input.repair),
       })
     }
     if (failures.length > 0) throw failures[0]
@@ -70,6 +70,14 @@ export const checkRepository = defineWorkflow('checkRepository', {
     return { repositories, warnings: run.warnings }
   },
 })
+
+function adviseOnDamage({ repository, damaged }: RepositoryCheck, isRepair: boolean | undefined): string {
+  const repair = formatRepairCommand(repository)
+  if (!isRepair) return `repair it from a replica: ${repair}`
+  return damaged.every(({ damage }) => damage.every(isBeyondRepair))
+    ? `take a new backup, and see ${UNREPAIRED_DAMAGE_GUIDE}`
+    : `delete nothing, because an intact copy may exist. Once the other repositories can be read: ${repair}`
+}
 
 async function checkOne(
   run: Run,

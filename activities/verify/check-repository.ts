@@ -4,6 +4,7 @@ import type {
   CheckCounts,
   CheckExtent,
   CheckScope,
+  DamagedObject,
   RepairedObject,
   ScopeDamage,
 } from '../../src/contract/repository-check.ts'
@@ -35,6 +36,8 @@ interface ScopeRequest {
   /** The maximum length of each list in the result. */
   limit: number
 }
+
+type Refusal = Pick<DamagedObject, 'refusal' | 'isRepairable'>
 
 const MAX_LISTED_POINTS = 10
 
@@ -177,7 +180,7 @@ async function concludeScope(
   { scope: { kind, name, damage: known }, limit }: ScopeRequest,
   { catalog, intact }: InspectionOptions,
   { workflowId, runId, requireCurrent }: AttemptContext,
-  found: (FoundDamage & { refusal?: string })[],
+  found: (FoundDamage & Refusal)[],
   repaired: RepairedObject[] = [],
 ): Promise<ScopeDamage> {
   const data = found.filter(({ target, isNeeded }) => isNeeded && !('validate' in target))
@@ -211,18 +214,19 @@ async function repairScope(services: Services, request: ScopeRequest, context: A
     isRepair: true,
     repositories: services,
     others: Object.keys(services.config.repositories).filter((name) => name !== request.repository),
+    unreachable: new Map(),
     bandwidth: services.limits(request.repository).bandwidth,
     requireCurrent: context.requireCurrent,
     onRepaired: (object) => repaired.push(object),
   }
 
   // A repaired record can reveal further damage. The result is what a pass finds after the last repair.
-  const refusals = new Map<string, string | undefined>()
+  const refusals = new Map<string, Refusal | undefined>()
   for (;;) {
     const { found } = await inspectScope(services, request, job)
     const untried = found.filter(({ target }) => !refusals.has(target.key))
     if (untried.length === 0) {
-      const remaining = found.map((damage) => ({ ...damage, refusal: refusals.get(damage.target.key) }))
+      const remaining = found.map((damage) => ({ ...damage, ...refusals.get(damage.target.key) }))
       const scope = await concludeScope(request, job, context, remaining, repaired)
       return { scope, repaired: repaired.slice(0, request.limit), repairedCount: repaired.length }
     }
@@ -235,7 +239,7 @@ async function repairScope(services: Services, request: ScopeRequest, context: A
 }
 
 /** One object that cannot be repaired must not stop the repair of the others. */
-function toRefusal(error: unknown): string {
+function toRefusal(error: unknown): Refusal {
   if (!(error instanceof HoldfastError) || error.retryable || error.code === 'CANCELLED') throw error
-  return error.message
+  return { refusal: error.message, isRepairable: error.details['isRepairable'] === true || undefined }
 }

@@ -28,6 +28,8 @@ export interface DamagedObject {
   isMarked?: true
   /** Why a repair did not bring the object back. */
   refusal?: string
+  /** True if that repair could not read another repository, so that a later one may succeed. */
+  isRepairable?: true
 }
 
 /** An object that a repair has copied from the repository `from`. `savedAs` is the key of the damaged bytes. */
@@ -83,6 +85,13 @@ export interface RepositoryCheck extends CheckCounts {
 /** Returns the command that repairs a repository. It reads the objects with known damage, and no other data. */
 export const formatRepairCommand = (repository: string): string =>
   `holdfast repository check ${repository} --repair --read none`
+
+/** The section of the manual that says what to do after a repair has failed. */
+export const UNREPAIRED_DAMAGE_GUIDE = 'docs/repositories.md#damage-that-cannot-be-repaired'
+
+/** Returns true if a repair has failed for a reason that a second one would meet again. */
+export const isBeyondRepair = ({ refusal, isRepairable }: DamagedObject): boolean =>
+  refusal !== undefined && !isRepairable
 
 /** Describes a damaged object, its effect, and why it was not repaired. */
 export function describeDamage({ problem, points, pointCount, isNeeded, refusal }: DamagedObject): string {

@@ -82,9 +82,9 @@ export function describeCorruption(error: unknown): string {
   return error.message
 }
 
-/** Describes a failed check in one line. */
+/** Describes a failed check in one line. A result that begins with the name of the check is a sentence already. */
 export const formatFailedCheck = ({ name, expected, actual }: VerificationCheck): string =>
-  `${name}: expected ${expected}, found ${actual}`
+  String(actual).startsWith(`${name} `) ? String(actual) : `${name}: expected ${expected}, found ${actual}`
 
 /**
  * Throws if any verification check of the staged data has failed.

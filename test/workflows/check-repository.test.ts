@@ -49,7 +49,12 @@ async function openSite() {
       return { ...cause.details[0], ...cause.details[0].details, outcome: cause.type }
     })
     const found: RepositoryCheck = result.repositories[0]
-    return { ...found, outcome: result.outcome, damage: found.damaged.flatMap(({ damage }) => damage) }
+    return {
+      ...found,
+      outcome: result.outcome,
+      next: result.next,
+      damage: found.damaged.flatMap(({ damage }) => damage),
+    }
   }
   const listPoints = () => catalogOf('hot').listPoints(source)
   const readStatus = async () =>
@@ -221,7 +226,10 @@ describe('a repair', () => {
 
       await lose()
       dr.checkId = () => Promise.reject(errors.storeUnreachable('no answer'))
-      expect((await repair()).damage).toMatchObject([{ refusal: expect.stringContaining('unknown whether dr') }])
+      expect((await repair()).damage).toMatchObject([
+        { key: middle.key, isRepairable: true },
+        { refusal: expect.stringContaining('unknown whether dr'), isRepairable: true },
+      ])
       dr.checkId = undefined
       await catalogOf('dr').signDeletion(source, [`${middle.id}/manifest.json`])
       expect((await repair()).damage).toMatchObject([{ refusal: 'dr has a signed record of its deletion' }])
@@ -231,7 +239,7 @@ describe('a repair', () => {
 
   it(
     'changes nothing if the copy is damaged or belongs to another key',
-    onSite(async ({ hot, dr, full, points, repair }) => {
+    onSite(async ({ hot, dr, full, points, repair, readStatus }) => {
       const manifest = manifestKey(source, points[1].id)
       for (const key of [full.key, manifest]) await corrupt(hot, key)
       await corrupt(dr, full.key)
@@ -240,7 +248,25 @@ describe('a repair', () => {
       const refused = { refusal: expect.stringContaining('no intact copy') }
       expect(await repair()).toMatchObject({ outcome: 'INTEGRITY', damage: [refused, refused] })
       expect([remove.mock.calls, await keysIn(hot, DAMAGED_ROOT)]).toEqual([[], []])
+      expect(await readStatus()).toMatchObject([{ isBeyondRepair: true }])
     }),
+  )
+
+  it.each(['does not answer', 'is not mounted'])('does not call a copy lost if the replica %s', (state) =>
+    onSite(async ({ hot, dr, full, middle, repair }) => {
+      for (const { key } of [full, middle]) await corrupt(hot, key)
+      const healthy = { ...dr, checkId: undefined }
+      const isSilent = state === 'does not answer'
+      const fail = vi.fn(() => Promise.reject(errors[isSilent ? 'storeUnreachable' : 'notFound']('no answer')))
+      const checkId = () => Promise.reject(errors.repositoryMismatch('dr has no repository ID'))
+      Object.assign(dr, { get: fail, checkId, head: isSilent ? fail : async () => undefined })
+
+      const unknown = { refusal: expect.stringContaining('it is unknown'), isRepairable: true }
+      expect(await repair()).toMatchObject({ damage: [unknown, unknown], next: expect.stringContaining('--repair') })
+      expect(fail).toHaveBeenCalledTimes(isSilent ? 1 : 0)
+      Object.assign(dr, healthy)
+      expect(await repair()).toMatchObject({ outcome: 'success', repairedCount: 2 })
+    })(),
   )
 
   it(

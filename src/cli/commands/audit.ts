@@ -108,6 +108,9 @@ export function acceptMissingRecords(
       preferred: repository,
     })
     for (const { scope, keys } of missing) await catalog.signDeletion(scope, keys)
-    context.output.result(report, [`Accepted the loss of ${plural(keys.length, 'record')} in ${repository}.`])
+    context.output.result(report, [
+      `Accepted the loss of ${plural(keys.length, 'record')} in ${repository}.`,
+      `If a check has reported them, check again: holdfast repository check ${repository} --read none`,
+    ])
   })
 }

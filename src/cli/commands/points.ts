@@ -11,6 +11,7 @@ import {
   formatLocalTime,
   formatShortList,
   getLocalTimeZone,
+  plural,
 } from '../../core/format.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { POINT_KINDS } from '../../core/points/ids.ts'
@@ -56,6 +57,7 @@ import { formatReplicas, formatRetiredSources, formatSourceStats, formatUntruste
 import { addDiffCommand } from './diff.ts'
 import { addHistoryCommand } from './history.ts'
 import { describeFork, FORK_LABELS } from '../../core/points/forked-history.ts'
+import { formatFailedCheck } from '../../driver-kit/checks.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { describeNewerRecords } from '../../core/points/verification-failures.ts'
 import type { VerificationRecord } from '../../core/records/verification-record.ts'
@@ -354,7 +356,7 @@ function formatVerificationRecord({
   const failed = checks.filter((check) => !check.ok)
   return [
     `verification (${depth}) ${ok ? 'passed' : 'FAILED'} at ${completedAt}: ${checks.length - failed.length} of ${checks.length} checks`,
-    ...failed.map(({ name, expected, actual }) => `  FAILED ${name}: expected ${expected}, found ${actual}`),
+    ...failed.map((check) => `  FAILED ${formatFailedCheck(check)}`),
   ]
 }
 
@@ -411,7 +413,8 @@ function formatReplicationReport({ replicas, warnings }: ReplicationReport): str
         ...replicated.map((id) => `  replicated ${id}`),
         ...returned.map((id) => `  copied ${id} to the source's own repository`),
         ...walArchives.map(
-          ({ archive, segments, bytes: size }) => `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}`,
+          ({ archive, segments, bytes: size }) =>
+            `  WAL    ${archive}: ${plural(segments, 'segment')}, ${formatBytes(size)}`,
         ),
         ...skipped.map(({ id, reason }) => `  skipped ${id}  ${reason}`),
         ...(unlistedSkips > 0 ? [`  skipped ${unlistedSkips} more`] : []),

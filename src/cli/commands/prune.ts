@@ -1,7 +1,7 @@
 /** Implements `prune`, which applies the retention rules on demand. */
 import type { RetentionReport } from '../../contract/results.ts'
 import { countDeleted, countEntries, type RetentionList } from '../../contract/retention-report.ts'
-import { formatBytes } from '../../core/format.ts'
+import { formatBytes, plural } from '../../core/format.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import type { WalPruneReport } from '../../core/wal/wal-retention.ts'
 
@@ -81,7 +81,7 @@ function formatWalPruning(
   dryRun: boolean,
 ): string {
   if (skipReason !== undefined) return `  WAL    nothing deleted: ${skipReason}`
-  return `  WAL    ${segments} segments, ${formatBytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
+  return `  WAL    ${plural(segments, 'segment')}, ${formatBytes(size)}, ${dryRun ? 'would be deleted' : 'deleted'}`
 }
 
 function formatLogPruning(log: WalPruneReport, dryRun: boolean): string {
@@ -93,5 +93,5 @@ function formatLogPruning(log: WalPruneReport, dryRun: boolean): string {
     locked === undefined
       ? `${dryRun ? 'would be deleted unless locked' : 'deleted'}${range}`
       : `LOCKED at ${locked}, so only older ones were deleted`
-  return `  WAL    ${archive}: ${segments} segments, ${formatBytes(size)}, ${outcome}${remaining}`
+  return `  WAL    ${archive}: ${plural(segments, 'segment')}, ${formatBytes(size)}, ${outcome}${remaining}`
 }

@@ -16,6 +16,7 @@ import { markListedPoints } from './archived-timelines.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { inspectDisks } from './disks.ts'
 import { createDrillInspector } from './drills.ts'
+import { findLastCheckOrRunEnd } from './failed-runs.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
@@ -100,7 +101,8 @@ export function createOverviewCollector(
         const freshness = getMaxBackupAge(settings)
         const group = findCurrentTimeline(config, source, temporalState)
         const isOffline = temporalState.temporal !== undefined
-        const inspections = await inspectWal(source, { now, unusable, group, isOffline, canUseCache: true })
+        const changedAt = findLastCheckOrRunEnd(runs, 'backup', source)
+        const inspections = await inspectWal(source, { now, unusable, group, isOffline, changedAt, canUseCache: true })
         const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(
           newestFirst,
         )

@@ -37,6 +37,15 @@ export function findUnresolvedBackupFailure(
   })?.workflowId
 }
 
+/**
+ * Returns the ISO time at which the last repository check ended, or the last run of `type` for `source` if that is later.
+ * Returns an empty string if there is none. What was read of the source before that time may be outdated.
+ */
+export const findLastCheckOrRunEnd = (runs: readonly RunListing[], type: string, source: string): string =>
+  runs
+    .filter((run) => run.type === 'checkRepository' || (run.type === type && run.subject === source))
+    .reduce((last, { endedAt = '' }) => (endedAt > last ? endedAt : last), '')
+
 const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = [
   'incremental',
   'differential',

@@ -1,6 +1,8 @@
 /** Looks up the error messages behind the health problems of an overview, for the web UI. */
 import type { Client } from '@temporalio/client'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
+import { formatFailedCheck } from '../../driver-kit/checks.ts'
+import { findLastCheckOrRunEnd } from './failed-runs.ts'
 import { toFailure } from '../../temporal/runs/convert-failure.ts'
 import type { CollectorOptions } from './collect.ts'
 import type { HealthReason, Overview, SourceOverview } from './health.ts'
@@ -17,15 +19,19 @@ export function createCauseLookup({ client, services, config }: Required<Collect
   async function readFailedCheck(source: string, id: string): Promise<string | undefined> {
     const catalog = await services.catalog(config.sources[source]?.repository ?? '')
     const failed = (await catalog.listVerifications(source, id)).findLast(({ ok }) => !ok)?.checks.find(({ ok }) => !ok)
-    return failed && `${failed.name}: expected ${failed.expected}, found ${failed.actual}`
+    return failed && formatFailedCheck(failed)
   }
 
   async function addCause(reason: HealthReason, source: string, { runs, failures }: Overview): Promise<HealthReason> {
     const { code, subject, run, recoveryPoint, detail } = reason
     if (detail !== undefined || (run ?? recoveryPoint) === undefined) return reason
     const key = `${code} ${subject} ${recoveryPoint}`
-    // A workflow ID can be reused, so the start time identifies the run.
-    const version = `${run} ${[...failures, ...runs].find(({ workflowId }) => workflowId === run)?.startedAt}`
+    // A workflow ID can be reused, so the start time identifies the run. A recovery point can fail for another cause.
+    const all = [...failures, ...runs]
+    const version =
+      run === undefined
+        ? findLastCheckOrRunEnd(all, 'verifyRestore', source)
+        : `${run} ${all.find(({ workflowId }) => workflowId === run)?.startedAt}`
     const cached = cache.get(key)
     if (cached?.version === version) return { ...reason, detail: cached.cause }
     const read = async () =>

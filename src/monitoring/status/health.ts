@@ -17,7 +17,7 @@ import { SCHEDULE_PREFIX } from '../../temporal/schedules.ts'
 import { databaseReasons, dropReasons } from './database-reasons.ts'
 import { formatDiskProblem } from './disks.ts'
 import { describeObservedSites, hasObservedProblem, isGroupReady } from './failover-groups.ts'
-import type { Observations, Remedy, SourceFacts } from './overview.ts'
+import { findRepairCommand, type Observations, type Remedy, type SourceFacts } from './overview.ts'
 import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
 import { walReasons } from './wal-reasons.ts'
@@ -231,11 +231,14 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
       ...backUpAndVerify,
       code: 'verificationFailed',
       text: `The verification of ${id} failed`,
-      command: showPoint(id),
+      command: (facts.damaged?.includes(id) && findRepairCommand(facts)) || showPoint(id),
       recoveryPoint: id,
     }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
-  if (!verified) yield { ...verify, code: 'neverVerified', text: 'No recovery point was ever verified' }
+  if (!verified) {
+    const text = failed.length > 0 ? 'No recovery point counts as verified' : 'No recovery point was ever verified'
+    yield { ...verify, code: 'neverVerified', text }
+  }
   const age = formatDuration(ageHours * 3600)
   const isBackupRecent =
     freshness !== undefined && now - Date.parse(facts.newestAt ?? '') <= 1000 * parseDurationSeconds(freshness)

@@ -32,6 +32,7 @@ import {
 } from './recovery-objectives.ts'
 import type { Notices, Ownership } from '../../temporal/notices.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
+import { formatRepairCommand } from '../../contract/repository-check.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
 import type { SiteLoss } from './site-loss.ts'
 import type { UnlistedDatabases } from './unlisted-databases.ts'
@@ -43,6 +44,10 @@ import type { RepositoryDamage } from './repository-damage.ts'
  * The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`.
  */
 export type DayState = 'none' | 'backup' | 'verified' | 'failed'
+
+/** Returns the command that repairs the own repository of a source, if another repository has copies of its objects. */
+export const findRepairCommand = ({ repositories: [own] = [], replicas = [] }: SourceFacts): string | undefined =>
+  own && replicas.some(({ hasOwnBackups }) => !hasOwnBackups) ? formatRepairCommand(own) : undefined
 
 /** A workflow, with its input, that the web UI suggests starting to fix a problem. */
 export type Remedy =

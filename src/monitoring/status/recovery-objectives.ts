@@ -8,7 +8,7 @@ import { canBeBase } from '../../core/points/delta-policy.ts'
 import type { PageViolation } from '../../core/points/page-report.ts'
 import { getWindowEnd, type RecoveryWindow, type RecoveryWindows } from '../../core/wal/pitr-plan.ts'
 import { findNewestPoint, newestFirst, findNewestVerifiedOrApplied } from '../../core/points/selection-rules.ts'
-import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
+import { findUnclearedFailures, isDamaged } from '../../core/points/verification-failures.ts'
 import { getDataTime, type PointSummary, type Shrink, type TableShrink } from '../../core/records/schemas.ts'
 import { findUnacceptedShrink, listOtherTableShrinks } from '../../core/retention/shrink.ts'
 import { listTableChanges } from '../../core/retention/table-changes.ts'
@@ -29,6 +29,8 @@ export interface SourceStatus extends ObjectiveStatus {
    * equally or more thorough verification.
    */
   failed?: string[]
+  /** Those of `failed` whose stored objects are damaged or missing. */
+  damaged?: string[]
   /** A sudden drop in the size of the source, if an operator has not yet accepted it as intended. */
   shrink?: Shrink
   /** The tables that have lost most of their rows without an alarm. Each holds a recovery point. */
@@ -54,7 +56,9 @@ export function computeSourceStatus(
 ): SourceStatus {
   const points = all.filter((point) => point.source === source).sort(newestFirst)
   const newest = findNewestPoint(points)
-  const failed = findUnclearedFailures(points).map(({ id }) => id)
+  const failures = findUnclearedFailures(points)
+  const failed = failures.map(({ id }) => id)
+  const damaged = failures.filter(isDamaged).map(({ id }) => id)
   const tableShrinks = listOtherTableShrinks(points)
   const tableChanges = listTableChanges(points)
   const age = newest && (now - Date.parse(getDataTime(newest))) / 1000
@@ -65,6 +69,7 @@ export function computeSourceStatus(
     ageHours: age === undefined ? undefined : age / 3600,
     newestVerified: findNewestVerifiedOrApplied(points)?.id,
     failed: failed.length > 0 ? failed : undefined,
+    damaged: damaged.length > 0 ? damaged : undefined,
     shrink: findUnacceptedShrink(points),
     tableShrinks: tableShrinks.length > 0 ? tableShrinks : undefined,
     tableChanges: tableChanges.length > 0 ? tableChanges : undefined,

@@ -238,6 +238,8 @@ interface InspectionRequest {
   skipsArchiver?: boolean
   /** True for the routine status, which may take the middle of a long archive from a cached listing. */
   canUseCache?: boolean
+  /** The end of the last run that may have found or closed a gap. A result from before that run is not reused. */
+  changedAt?: string
   /**
    * For a source in a failover group: the timeline of the primary, and the start of the last switch (ISO 8601), as far
    * as they are known.
@@ -322,8 +324,8 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   }
 
   const readCached = async (source: string, request: InspectionRequest): Promise<WalInspections> => {
-    const { now = Date.now(), unusable = [] } = request
-    const key = unusable.toSorted().join()
+    const { now = Date.now(), unusable = [], changedAt } = request
+    const key = [changedAt, ...unusable.toSorted()].join()
     const cached = cache.get(source)
     if (cached?.key === key && now < cached.expiresAt) return cached.found
 

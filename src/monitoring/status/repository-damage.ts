@@ -1,6 +1,6 @@
 /** Collects the known damage of each repository: the marks of its recovery points, and the result of its last check. */
 import type { Config } from '../../config/schema.ts'
-import type { DamagedObject } from '../../contract/repository-check.ts'
+import { type DamagedObject, isBeyondRepair } from '../../contract/repository-check.ts'
 import { findUnclearedFailures, isDamaged } from '../../core/points/verification-failures.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
@@ -18,6 +18,8 @@ export interface RepositoryDamage {
   points: string[]
   /** The keys of damaged records and WAL files. */
   keys: string[]
+  /** True if the last check was a repair, and a second one would not help. */
+  isBeyondRepair?: true
 }
 
 const HOUR_MS = 3_600_000
@@ -36,12 +38,13 @@ export function createDamageFinder({ catalog }: CatalogProvider, config: Config)
   ): Promise<RepositoryDamage[]> => {
     const read = async () => {
       const { damaged = [] } = (await (await catalog(repository)).findLastCheck()) ?? {}
-      return damaged.flatMap(({ damage }) => damage).filter(({ isNeeded, isMarked }) => isNeeded && !isMarked)
+      return damaged.flatMap(({ damage }) => damage).filter(({ isNeeded }) => isNeeded)
     }
     const checks = runs.flatMap(({ type, endedAt }) => (type === 'checkRepository' ? (endedAt ?? []) : []))
     const isMetered = getCapabilities(config.repositories[repository]).isObjectStorage
     const hours = Math.floor((Date.now() - startedAt) / HOUR_MS)
-    const found = await (isMetered ? cached(repository, `${checks} ${hours}`, read) : read())
+    const needed = await (isMetered ? cached(repository, `${checks} ${hours}`, read) : read())
+    const found = needed.filter(({ isMarked }) => !isMarked)
 
     // A later verification of another recovery point ends the alarm about a failure, but the damage remains.
     const marked = [...Map.groupBy(listed, ({ source }) => source).values()].flatMap((points) => {
@@ -51,7 +54,12 @@ export function createDamageFinder({ catalog }: CatalogProvider, config: Config)
 
     const points = [...marked.map(({ source, id }) => `${source}/${id}`), ...found.flatMap((damage) => damage.points)]
     const keys = found.map(({ key }) => key)
-    return points.length + keys.length > 0 ? [{ repository, points: [...new Set(points)].sort(), keys }] : []
+    if (points.length + keys.length === 0) return []
+
+    // A verification may have found further damage since that repair.
+    const refused = new Set(needed.flatMap((damage) => damage.points))
+    const isFinal = needed.length > 0 && needed.every(isBeyondRepair) && points.every((point) => refused.has(point))
+    return [{ repository, points: [...new Set(points)].sort(), keys, isBeyondRepair: isFinal || undefined }]
   }
 
   return async (

@@ -1,7 +1,7 @@
 /** The health problems of repositories and their records. Performs no I/O. */
 import { formatTruncatedList, plural } from '../../core/format.ts'
 import type { Observations } from './overview.ts'
-import { formatRepairCommand } from '../../contract/repository-check.ts'
+import { formatRepairCommand, UNREPAIRED_DAMAGE_GUIDE } from '../../contract/repository-check.ts'
 
 const DOCTOR = 'holdfast doctor --only repositories'
 
@@ -39,16 +39,20 @@ export function* repositoryReasons({
         text: `The repository ${name} is above its warning limit`,
       } as const
   }
-  for (const { repository: subject, points, keys } of damage)
+  for (const { repository: subject, points, keys, isBeyondRepair } of damage)
     yield {
       subject,
       affects: points.map((point) => point.split('/')[0] ?? ''),
       code: 'repositoryDamaged',
       text: `The repository ${subject} has damaged or missing objects`,
-      detail: [points.length > 0 && `they affect ${formatTruncatedList(points, ', ')}`, formatRecords(keys)]
+      detail: [
+        points.length > 0 && `they affect ${formatTruncatedList(points, ', ')}`,
+        formatRecords(keys),
+        isBeyondRepair && `A repair has failed. Follow ${UNREPAIRED_DAMAGE_GUIDE}, and check again`,
+      ]
         .filter(Boolean)
         .join('. '),
-      command: formatRepairCommand(subject),
+      command: isBeyondRepair ? `holdfast repository check ${subject} --read none` : formatRepairCommand(subject),
     } as const
 
   const { newer, untrusted } = Object.groupBy(problems, ({ code }) =>

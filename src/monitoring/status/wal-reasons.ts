@@ -1,10 +1,11 @@
 /** Derives the health problems of WAL archiving. */
 import { plural } from '../../core/format.ts'
 import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
-import type { SourceFacts } from './overview.ts'
+import { findRepairCommand, type SourceFacts } from './overview.ts'
 
 /** Yields the problems of a source's WAL, if any. */
-export function* walReasons({ source, walGaps = 0, window, windowProblem: detail, archiverFailure }: SourceFacts) {
+export function* walReasons(facts: SourceFacts) {
+  const { source, walGaps = 0, window, windowProblem: detail, archiverFailure } = facts
   const fullBackup = `holdfast backup ${source} --kind full --verify full`
   if (archiverFailure !== undefined)
     yield {
@@ -29,11 +30,13 @@ export function* walReasons({ source, walGaps = 0, window, windowProblem: detail
   // If the newest window ends at a gap, the WAL that is archived now is useless until the next backup.
   const text = `The archived WAL has ${plural(walGaps, 'gap')}`
   const end = window?.windows.toSorted((a, b) => getWindowEnd(a) - getWindowEnd(b)).at(-1)?.to
+  const repair = findRepairCommand(facts)
+  const alternative = repair ? `, unless a replica has the missing WAL (${repair})` : ''
   if (end && window?.gaps.some(({ afterWal }) => afterWal === end.wal))
     yield {
       code: 'walGap',
       text,
-      detail: `writes after ${end.time} cannot be recovered without a new backup`,
+      detail: `writes after ${end.time} cannot be recovered without a new backup${alternative}`,
       command: fullBackup,
     } as const
   else yield { code: 'walGap', text, command: 'holdfast status --window' } as const

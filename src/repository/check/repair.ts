@@ -4,7 +4,14 @@
  */
 import { Readable } from 'node:stream'
 import type { RepairedObject } from '../../contract/repository-check.ts'
-import { errors, hasErrorCode, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
+import {
+  errors,
+  hasErrorCode,
+  type HoldfastError,
+  ignoreErrorCodes,
+  isIntegrityError,
+  messageOf,
+} from '../../core/errors.ts'
 import { formatKeyTimestamp } from '../../core/points/ids.ts'
 import type { StoredObject } from '../../core/records/schemas.ts'
 import type { RepositoryOpener } from '../catalog/audit-replication.ts'
@@ -20,6 +27,8 @@ export interface RepairJob extends InspectionOptions {
   repositories: RepositoryOpener
   /** The names of all other repositories. */
   others: string[]
+  /** Receives the error of each of them that does not answer, so that only the first object waits for it. */
+  unreachable: Map<string, HoldfastError>
   bandwidth?: BandwidthLimiter
   /** Throws if this attempt is stale. A newer one may have repaired the object. */
   requireCurrent(): Promise<void>
@@ -34,7 +43,8 @@ const MAX_VERSIONS = 10
  * Repairs a data object, or a record with the data that it needs. Idempotent. Does nothing if the object is intact.
  *
  * @throws NOT_FOUND if no other repository has an intact copy.
- * @throws POINT_PROTECTED if the record was or may have been deleted on purpose.
+ * @throws POINT_PROTECTED if the record was or may have been deleted on purpose. The details of both errors have
+ *   `isRepairable` if another repository could not be read.
  * @throws OBJECT_LOCKED or STORE_DENIED if the store forbids the repair.
  */
 export const repairObject = (job: RepairJob, target: CheckedRecord | StoredObject): Promise<void> =>
@@ -79,27 +89,46 @@ async function repairRecord(job: RepairJob, { key, validate, deletion }: Checked
 }
 
 /** Throws POINT_PROTECTED unless every other repository answers, and has no deletion record for this record. */
-async function refuseRevival({ repositories, others }: RepairJob, { scope, key }: { scope: string; key: string }) {
-  const { found, failures } = await tryRepositories(others, async (name) => {
-    const catalog = await repositories.catalog(name)
+async function refuseRevival(job: RepairJob, { scope, key }: { scope: string; key: string }) {
+  const { found, failures } = await tryOthers(job, async (name) => {
+    const catalog = await job.repositories.catalog(name)
     await catalog.checkRepositoryId()
     return (await catalog.omitDeleted(scope, [key])).length === 0 ? name : undefined
   })
   if (found) throw errors.pointProtected(`${found} has a signed record of its deletion`, { object: key })
   for (const { repository, error } of failures)
-    throw errors.pointProtected(`it is unknown whether ${repository} has a record of its deletion: ${error.message}`)
+    throw errors.pointProtected(`it is unknown whether ${repository} has a record of its deletion: ${error.message}`, {
+      details: { isRepairable: true },
+    })
+}
+
+/** Calls `read` for the other repositories, as `tryRepositories` does. */
+async function tryOthers<T>({ others, unreachable }: RepairJob, read: (name: string) => Promise<T | undefined>) {
+  const result = await tryRepositories(others, (name) =>
+    unreachable.has(name) ? Promise.reject(unreachable.get(name)) : read(name),
+  )
+  for (const { repository, error } of result.failures)
+    if (error.code === 'STORE_UNREACHABLE') unreachable.set(repository, error)
+  return result
 }
 
 /** Returns the first other repository for which `read` succeeds, with its result. */
-async function findCopy<Copy>({ repositories, others }: RepairJob, key: string, read: (store: Store) => Promise<Copy>) {
-  const { found, failures } = await tryRepositories(others, async (from) => ({
-    from,
-    copy: await read(await repositories.store(from)),
-  }))
+async function findCopy<Copy>(job: RepairJob, key: string, read: (store: Store) => Promise<Copy>) {
+  const { found, failures } = await tryOthers(job, async (from) => {
+    const store = await job.repositories.store(from)
+    // A download would be resumed for a minute before it fails. On an unmounted disk, every object seems to be missing.
+    if (!(await store.head(key))) await store.checkId?.(0).catch(ignoreErrorCodes('UPGRADE_REQUIRED'))
+    return { from, copy: await read(store) }
+  })
   if (found) return found
+
+  // Only a repository that was read shows that it has no intact copy.
+  const isRepairable = failures.some(({ error }) => error.code !== 'NOT_FOUND' && !isIntegrityError(error))
+  const verdict = isRepairable ? 'it is unknown whether an intact copy exists' : 'no intact copy was found'
   const reasons = failures.map(({ repository, error }) => `${repository}: ${error.message}`)
-  throw errors.notFound(`no intact copy was found (${reasons.join('; ') || 'there is no other repository'})`, {
+  throw errors.notFound(`${verdict} (${reasons.join('; ') || 'there is no other repository'})`, {
     object: key,
+    details: { isRepairable },
   })
 }
 

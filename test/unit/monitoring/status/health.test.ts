@@ -491,3 +491,12 @@ it('advises a full backup for a WAL gap, unless a recovery window follows the ga
   ])
   expect(assess(before, after)).toMatchObject([{ command: 'holdfast status --window' }])
 })
+
+it.each([
+  ['a repair for damaged objects', { damaged: ['p2'], replicas: [{ repository: 'dr', points: 1 }] }, 'hot --repair'],
+  ['no repair without a replica', { damaged: ['p2'], replicas: [] }, 'point show'],
+  ['no repair after a failed restore', { replicas: [{ repository: 'dr', points: 1 }] }, 'point show'],
+])('recommends %s', (_, facts, command) => {
+  const { reasons } = assessHealth(observe(source({ failed: ['p2'], repositories: ['hot', 'dr'], ...facts })))
+  expect(reasons.find(({ code }) => code === 'verificationFailed')?.command).toContain(command)
+})

@@ -197,6 +197,14 @@ describe('a recovery window', () => {
     expect(options.reads).toHaveLength(2)
   })
 
+  it('is read again after a run that may have closed a gap', async () => {
+    const options = await install({ source: BASEBACKUP, sites: {}, network: '127.0.0' })
+    const inspect = createWalInspector(options)
+    for (const changedAt of ['', '2026-01-01T00:00:00Z', '2026-01-01T00:00:00Z'])
+      await inspect('orders', { now: NOW, changedAt })
+    expect(options.reads).toHaveLength(2)
+  })
+
   it('is not read from a repository that the caller has failed to read', async () => {
     const options = await install({ source: TWO_REGIONS })
     await createWalInspector(options)('orders', { unusable: ['main'] })
