@@ -230,7 +230,7 @@ test('finds garbage, a shorter audit log and an emptied repository, and continue
 })
 
 test('after Temporal lost its state, the audit log names a hidden recovery point, and the existing records become expected', async () => {
-  const { backUp, hide, configFile } = await install()
+  const { backUp, hide, config, configFile } = await install()
   const [older, newest] = [await backUp(), await backUp()]
   const empty = await openStage()
   cleanup.add(() => empty.close())
@@ -242,6 +242,9 @@ test('after Temporal lost its state, the audit log names a hidden recovery point
   const verify = async () =>
     JSON.parse((await holdfast(['--config', configFile, '--json', 'audit', 'verify'])).stdout).missingRecords
   expect(await verify()).toMatchObject([{ keys: [`${newest.id}/manifest.json`] }])
+  // The status, retention and a repair know only the expected records.
+  const witness = createRecordWitness(empty.client, config.repositories['hot']?.id ?? '')
+  expect(Object.keys(await witness.read('documents'))).toContain(`${newest.id}/manifest.json`)
   await hide(`${pointPrefix('documents', older.id)}verifications`)
   expect(await verify()).toMatchObject([
     { keys: [expect.stringContaining(`${older.id}/verifications/`), `${newest.id}/manifest.json`] },

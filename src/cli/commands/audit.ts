@@ -43,6 +43,9 @@ async function verifyAuditLog(context: CommandContext): Promise<number> {
     ...listIntegrityProblems(integrity).map((problem) => `PROBLEM ${problem}`),
     ...[...Map.groupBy(missingRecords, ({ repository }) => repository)].flatMap(describeLoss),
     temporal && `Only the recovery points that the audit log names were checked. ${temporal}`,
+    temporal && missingRecords.length > 0
+      ? 'Before a repair, run this command again with Temporal, which must learn of the missing records.'
+      : undefined,
     isDamaged
       ? 'The audit log is damaged or was altered. Keep the repository as it is, and find out who can write to it.'
       : undefined,
@@ -62,8 +65,9 @@ function describeLoss([repository, missing]: [string, MissingRecords[]]): string
   return [
     ...keys.map((key) => `PROBLEM ${repository}: ${key} is missing or invalid, and has no signed deletion`),
     missing[0]?.canUndelete
-      ? `To recover hidden objects: ${formatUndeleteCommand(repository)}`
-      : `To recover them, copy the files back from a snapshot of the storage, or from a replica: ${formatRepairCommand(repository)}`,
+      ? `To recover them from older versions in the bucket: ${formatUndeleteCommand(repository)}`
+      : 'To recover them, copy the files back from a snapshot of the storage.',
+    `To recover them from a replica: ${formatRepairCommand(repository)}`,
     `If the loss is permanent: holdfast accept missing-records ${repository} --confirm ${computeFingerprint(missing)} --reason "…"`,
   ]
 }

@@ -6,6 +6,8 @@ import { hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { AuditRecord } from '../../core/records/audit-record.ts'
 import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
 import { isHomeOfChain } from '../../repository/catalog/audit-log.ts'
+import { getCapabilities } from '../../repository/stores/registry.ts'
+import { createRecordWitness } from '../../temporal/record-witness.ts'
 import { createMissingRecordFinder } from '../status/missing-records.ts'
 import { probeListener } from '../../util/concurrency/wait.ts'
 import { createConnection, parseAddress } from '../../util/network/temporal-connection.ts'
@@ -26,6 +28,7 @@ const backupReportSchema = z.object({
 
 /**
  * Reads every audit record, and lists every source. Reports an unreachable repository or Temporal server in the result.
+ * A lost recovery point that only the audit log names becomes expected, so that the status and a repair see it too.
  */
 export async function verifyRecords(services: RepositoryOpener, config: Config): Promise<RecordCompleteness> {
   const named: MissingRecords[] = []
@@ -41,6 +44,8 @@ export async function verifyRecords(services: RepositoryOpener, config: Config):
     result.temporal = `Temporal at ${config.temporal.address} is not running.`
   for (const repository of Object.keys(config.repositories).filter((name) => !(name in result.unreachable)))
     try {
+      const { id } = config.repositories[repository] ?? {}
+      const canUndelete = getCapabilities(config.repositories[repository]).hasVersions
       const catalog = await services.catalog(repository)
       await catalog.scan()
       const known = result.temporal
@@ -54,7 +59,14 @@ export async function verifyRecords(services: RepositoryOpener, config: Config):
       for (const [scope, group] of Map.groupBy(candidates, ({ scope }) => scope)) {
         const absent = new Set(group.flatMap(({ keys }) => keys)).difference(new Set(catalog.recallRecordKeys(scope)))
         const keys = await catalog.omitDeleted(scope, [...absent].sort())
-        if (keys.length > 0) result.missingRecords.push({ repository, scope, keys })
+        if (keys.length === 0) continue
+        result.missingRecords.push({ repository, scope, keys, canUndelete })
+
+        // Temporal may have lost its state since the backup.
+        const expected = known.find((missing) => missing.scope === scope)?.keys ?? []
+        const change = [...new Set(keys).difference(new Set(expected))].map((key) => [key, '1'])
+        if (id && !result.temporal)
+          await createRecordWitness(await connection.connected(), id).change(scope, Object.fromEntries(change))
       }
     } catch (error) {
       result.unreachable[repository] = messageOf(error)
