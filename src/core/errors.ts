@@ -348,6 +348,8 @@ export interface FailureParts {
   needsOperator?: boolean
   /** True if a more privileged login would avoid this failure. */
   needsLogin?: boolean
+  /** The run that holds a lock which was refused. */
+  holder?: string
 }
 
 /**

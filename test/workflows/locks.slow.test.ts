@@ -3,6 +3,7 @@ import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
 import { lockQuery, type LockView, type RunView, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import { PRIORITY } from '../../src/contract/queues-and-roles.ts'
+import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { failoverGroupFakes, PLAN } from '../support/workflows/pair.ts'
 import {
@@ -81,6 +82,8 @@ describe('locks', () => {
       meant: timers.reduce((sum, seconds) => sum + seconds, 0),
     }
   }
+  const readOutcome = async (run: WorkflowHandle) =>
+    (await run.describe()).typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome)
   const failover = (group: string) =>
     start('failover', { group, mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' })
 
@@ -97,8 +100,18 @@ describe('locks', () => {
         next: expect.stringContaining(first.workflowId),
       })
       expect(end.message).toContain(`backup of orders (${first.workflowId})`)
+      expect(await readOutcome(second)).toBe('skipped')
       gate.open()
       expect(await first.result()).toMatchObject({ outcome: 'success' })
+    })
+  })
+
+  test('counts a backup as failed if a program outside Holdfast keeps its source busy', async () => {
+    const dump = () => Promise.reject(nonRetryableFailure('BUSY', 'another backup of the stanza is running'))
+    await stage.play(sourceFakes({ dump }), async () => {
+      const run = await start('backup', { source: 'occupied' })
+      expect(await awaitFailureDetails(run.result())).toMatchObject({ code: 'BUSY' })
+      expect(await readOutcome(run)).toBe('failed')
     })
   })
 

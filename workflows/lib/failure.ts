@@ -157,9 +157,11 @@ const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH', 'CONFIRM_EXPIRED']
 const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
 
 export function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {
-  const { code } = rootFailure(error)
+  const { code, details } = rootFailure(error)
   if (isCancellation(error) || ABORT_CODES.includes(code)) return 'aborted'
   const { workflowType, parent, searchAttributes } = workflowInfo()
+  // A backup that was refused its lock has not tried the source. Its caller gets the error, and the status stays as it is.
+  if (code === 'BUSY' && workflowType === 'backup' && details.holder !== undefined) return 'skipped'
   const isAutomatic = parent !== undefined || searchAttributes['TemporalScheduledById'] !== undefined
   return code === 'BUSY' && isAutomatic && POSTPONABLE_WORKFLOWS.includes(workflowType) ? 'skipped' : 'failed'
 }
