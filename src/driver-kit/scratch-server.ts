@@ -9,10 +9,11 @@ import { once } from 'node:events'
 import { chmod, chown, mkdir, readFile } from 'node:fs/promises'
 import { type AddressInfo, createServer } from 'node:net'
 import { join } from 'node:path'
-import { errors, messageOf } from '../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../core/errors.ts'
 import type { Command } from '../util/process/command.ts'
 import { listMarkedPids, markerEnv, processesIn, stopMarked, stopProcessesIn } from '../util/process/find-processes.ts'
 import { resolveRunAsUser, SCRATCH_USER } from '../util/process/launch.ts'
+import { createUsageProbe } from '../util/process/procfs.ts'
 import { run, startDaemon } from '../util/process/run.ts'
 import { type Sandbox, sandboxed } from '../util/process/sandbox.ts'
 import { until } from '../util/concurrency/wait.ts'
@@ -50,7 +51,7 @@ export interface ScratchServer {
   trusted?: Pick<Command, 'user'>
   /** Returns true if the server is ready, false if it is still loading, and undefined if it does not respond. */
   probe(): Promise<boolean | undefined>
-  /** How long to wait for the server to become ready. Defaults to two minutes. */
+  /** How long the server may be idle without being ready. Defaults to two minutes. */
   timeoutMs?: number
   /**
    * Maximum number of starts if the server exits before it is ready. Defaults to 1. Allow more if another process could
@@ -69,7 +70,7 @@ const serverLogPath = (dir: string): string => join(dir, 'server.log')
  * Starts the server unless a process is already running in `job.dir`, and waits until it is ready.
  *
  * @throws PROCESS_FAILED with the end of the log if the server exits.
- * @throws PROCESS_TIMEOUT if it does not become ready.
+ * @throws PROCESS_TIMEOUT if it is not ready, and has stopped working.
  */
 export async function ensureServer({ dir, signal }: ServerJob, server: ScratchServer): Promise<void> {
   const { engine, timeoutMs = 120_000, attempts = 1 } = server
@@ -80,9 +81,19 @@ export async function ensureServer({ dir, signal }: ServerJob, server: ScratchSe
     // The process check follows the failed probe. If the server exits after the check, the next poll detects it.
     return !(await isRunning()) && 'exited'
   }
+
+  // A start takes longer with much data, and on a busy machine.
+  const isBusy = createUsageProbe('server')
+  const awaitOutcome = (): Promise<string> =>
+    until(readOutcome, { timeoutMs, label: `the ${engine} server in ${dir}`, signal }).catch(async (error: unknown) => {
+      if (hasErrorCode(error, 'PROCESS_TIMEOUT') && (await isBusy(...(await listMarkedPids(dir)))))
+        return awaitOutcome()
+      throw error
+    })
+
   for (let attempt = 1; attempt <= attempts; attempt += 1) {
     if (!(await isRunning())) await startServer({ dir, signal }, server)
-    if ((await until(readOutcome, { timeoutMs, label: `the ${engine} server in ${dir}`, signal })) === 'ready') return
+    if ((await awaitOutcome()) === 'ready') return
   }
   const log = await readFile(serverLogPath(dir), 'utf8').catch(messageOf)
   const tail = log.trimEnd().split('\n').slice(-6).join(' | ')

@@ -150,15 +150,15 @@ const MS_PER_TICK = 10
 const BUSY = { cpuShare: 0.03, bytesPerSecond: 64 * 1024 }
 
 /**
- * Creates a function that reports whether a process tree has used CPU or done I/O since the previous call. On systems
+ * Creates a function that reports whether the trees of some processes have used CPU or done I/O since the previous call. On systems
  * without /proc, the function always returns true, because a stall cannot be detected. See proc_pid_stat(5) and
  * proc_pid_io(5).
  */
-export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<boolean> {
+export function createUsageProbe(kind: ProgramKind): (...pids: number[]) => Promise<boolean> {
   let previous = { at: performance.now(), usages: new Map<number, Usage>() }
-  return async (pid) => {
+  return async (...pids) => {
     if (process.platform !== 'linux') return true
-    const usages = await readTreeUsage(pid)
+    const usages = await readTreeUsage(pids)
     const at = performance.now()
     const elapsedMs = at - previous.at
     const growth = (field: keyof Usage) =>
@@ -174,9 +174,9 @@ export function createUsageProbe(kind: ProgramKind): (pid: number) => Promise<bo
   }
 }
 
-async function readTreeUsage(root: number): Promise<Map<number, Usage>> {
+async function readTreeUsage(roots: number[]): Promise<Map<number, Usage>> {
   const all = await Promise.all((await listPids()).map(readCpuStat))
-  const tree = new Set(all.filter(({ pid, group }) => pid === root || group === root))
+  const tree = new Set(all.filter(({ pid, group }) => roots.includes(pid) || roots.includes(group)))
   for (const member of tree) for (const other of all) if (other.parent === member.pid) tree.add(other)
   return new Map(
     await Promise.all(

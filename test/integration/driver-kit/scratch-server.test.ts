@@ -40,3 +40,20 @@ it('removes the directory of a server that deletes the marker file and locks a f
   )
   expect(existsSync(dir)).toBe(false)
 })
+
+it('waits beyond its timeout for a server that is still working', async () => {
+  const timeoutMs = 1_000
+  let readyAt: number | undefined
+  const probe = async () => {
+    readyAt ??= performance.now() + 2.5 * timeoutMs
+    return performance.now() > readyAt
+  }
+  await withServerDir(dir, () => ensureServer({ dir }, { ...buildServer('while :; do :; done'), probe, timeoutMs }))
+})
+
+it('gives up on a server that is idle and not ready', async () => {
+  const server = { ...buildServer('true'), probe: async () => false, timeoutMs: 1_000 }
+  await expect(withServerDir(dir, () => ensureServer({ dir }, server))).rejects.toMatchObject({
+    code: 'PROCESS_TIMEOUT',
+  })
+})
