@@ -296,25 +296,27 @@ function* contentReasons(facts: SourceFacts): Generator<SourceReason> {
 }
 
 function* replicaReasons(
-  { source, points, replicas = [], notInPrimary }: SourceFacts,
+  { source, points, replicas = [], damaged = [], notInPrimary }: SourceFacts,
   now: number,
 ): Generator<SourceReason> {
+  const backUp = `holdfast backup ${source} --verify full`
   if (notInPrimary !== undefined) {
     const text = `The newest recovery point exists only in a replica, and is missing from ${notInPrimary}`
-    yield { code: 'primaryMissing', text, command: `holdfast backup ${source} --verify full` }
+    yield { code: 'primaryMissing', text, command: backUp }
   }
   for (const { repository, newest, failed = [], staleSince, hasOwnBackups } of replicas) {
-    const command = hasOwnBackups
-      ? `holdfast backup ${source} --verify full`
-      : `holdfast point replicate ${source} --to ${repository}`
+    const command = hasOwnBackups ? backUp : `holdfast point replicate ${source} --to ${repository}`
     if (points > 0 && newest === undefined)
       yield { code: 'replicaMissing', text: `No recovery point was replicated to ${repository}`, command }
     if (staleSince !== undefined) {
       const text = `The replica ${repository} has been behind for ${formatTimeSpan(staleSince, now)}`
       yield { code: 'replicaStale', text, command }
     }
-    for (const id of failed)
-      yield { code: 'replicaFailed', text: `The verification of ${id} in ${repository} failed`, command }
+    for (const id of failed) {
+      const text = `The verification of ${id} in ${repository} failed`
+      // A replication cannot replace a copy whose original is damaged too.
+      yield { code: 'replicaFailed', text, command: damaged.includes(id) ? backUp : command }
+    }
   }
 }
 

@@ -46,7 +46,7 @@ export function* repositoryReasons({
       code: 'repositoryDamaged',
       text: `The repository ${subject} has damaged or missing objects`,
       detail: [
-        points.length > 0 && `they affect ${formatTruncatedList(points, ', ')}`,
+        points.length > 0 && `They affect ${formatTruncatedList(points, ', ')}`,
         formatRecords(keys),
         isBeyondRepair && `A repair has failed. Follow ${UNREPAIRED_DAMAGE_GUIDE}, and check again`,
       ]

@@ -500,3 +500,13 @@ it.each([
   const { reasons } = assessHealth(observe(source({ failed: ['p2'], repositories: ['hot', 'dr'], ...facts })))
   expect(reasons.find(({ code }) => code === 'verificationFailed')?.command).toContain(command)
 })
+
+it.each([
+  ['a replication', [], 'holdfast point replicate orders --to dr'],
+  ['a backup, if the original is damaged too,', ['p2'], 'holdfast backup orders --verify full'],
+])('recommends %s for a damaged replica', (_, damaged, command) => {
+  const { reasons } = assessHealth(
+    observe(source({ damaged, replicas: [{ repository: 'dr', points: 1, failed: ['p2'] }] })),
+  )
+  expect(reasons.find(({ code }) => code === 'replicaFailed')?.command).toBe(command)
+})
