@@ -2,7 +2,7 @@
  * Streams through random faults while a client logs its commits, and compares recoveries to random moments with that log.
  * By default, each fault happens once. HOLDFAST_TEST_MINUTES repeats them, and HOLDFAST_TEST_SEED repeats a run.
  */
-import { readdir, rename } from 'node:fs/promises'
+import { glob, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
 import { expect, it } from 'vitest'
@@ -40,10 +40,44 @@ function startClient({ cluster }: ContinuousInstallation) {
   }
 }
 
-function listFaults(site: ContinuousInstallation, client: ReturnType<typeof startClient>) {
+/** Damages the data or the record of one of the newest pieces, which a stopped receiver compares at its next start. */
+async function damagePiece(repository: string, random: (below: number) => number): Promise<void> {
+  const pieces = (await Array.fromAsync(glob(join(repository, 'holdfast/wal/v1/*/*/*/*.piece')))).sort()
+  const open = pieces.filter((piece) => piece.split('.').at(-3) === pieces.at(-1)?.split('.').at(-3))
+  const piece = open[random(open.length)]
+  if (!piece) throw new Error('the open segment has no piece')
+  const names = await readdir(piece)
+  const file = join(piece, names[random(names.length)] ?? '')
+  const bytes = await readFile(file)
+  const changed = Buffer.from(bytes.map((byte, at) => (at === 100 ? byte ^ 1 : byte)))
+  const damaged = [Buffer.alloc(0), changed, undefined][random(3)]
+  await rm(file)
+  if (damaged) await writeFile(file, damaged)
+}
+
+function listFaults(
+  site: ContinuousInstallation,
+  client: ReturnType<typeof startClient>,
+  random: (below: number) => number,
+) {
   const { cluster } = site
   const repository = join(site.home, 'repository')
+  const stopAndDamage = async () => {
+    const hasPiece = async () =>
+      (await Array.fromAsync(glob(join(repository, 'holdfast/wal/v1/*/*/*/*.piece/wal.json')))).length > 0
+    // The segment may be completed, and its pieces deleted, before the worker is killed.
+    for (; ; await site.start()) {
+      await until(hasPiece, { ...WAIT, label: 'a piece' })
+      await site.kill()
+      if (await hasPiece()) return damagePiece(repository, random)
+    }
+  }
   return Object.entries({
+    async 'deleted temporary files'() {
+      for (const name of await readdir(site.tempDir))
+        await rm(join(site.tempDir, name), { recursive: true, force: true })
+    },
+    'damaged piece': () => stopAndDamage().then(site.start),
     'killed worker': () => site.kill().then(site.start),
     restart: () => cluster.stop().then(cluster.start),
     crash: () => cluster.stop('immediate').then(cluster.start),
@@ -54,7 +88,7 @@ function listFaults(site: ContinuousInstallation, client: ReturnType<typeof star
       await rename(`${repository}-away`, repository)
     },
     async 'lost slot'() {
-      await site.kill()
+      await (random(2) === 0 ? site.kill() : stopAndDamage())
       await loseSlot(cluster)
       for (let round = 0; round < 10; round++) {
         await cluster.query(`select pg_logical_emit_message(true, 'test', repeat('x', 8000000))`)
@@ -91,7 +125,7 @@ it.concurrent.for(DURATION_MS > 0 ? ([15, 18] as const) : ([18] as const))(
 
     const counts: Record<string, number> = {}
     for (const end = Date.now() + DURATION_MS; Date.now() < end || Object.keys(counts).length === 0; )
-      for (const faults = listFaults(site, client); faults.length > 0; )
+      for (const faults = listFaults(site, client, random); faults.length > 0; )
         for (const [name, inject] of faults.splice(random(faults.length), 1)) {
           await client.awaitWrites(random(60))
           await inject()

@@ -23,6 +23,8 @@ export type ContinuousInstallation = Awaited<ReturnType<typeof openContinuous>>
 export async function openContinuous({ version }: Pick<ClusterOptions, 'version'> = {}) {
   const home = await createAccessibleTempDir('hf-home-')
   const file = join(home, 'holdfast.yaml')
+  /** The temporary folder of `holdfast up`. */
+  const tempDir = await createAccessibleTempDir('hf-tmp-')
   const settings = { wal_keep_size: '0', min_wal_size: '4MB', max_wal_size: '16MB' }
   const cluster = await createCluster({ version, dbname: 'orders', initdb: ['--wal-segsize=1'], settings })
   await cluster.query('create role backup login bypassrls in role pg_read_all_data, pg_read_all_settings')
@@ -44,10 +46,11 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
     change(config)
     await writeFile(file, stringify(config))
   }
-  const start = async () => (up = await startServer(['--config', file, 'up', '--port', String(await freePort())]))
+  const start = async () =>
+    (up = await startServer(['--config', file, 'up', '--port', String(await freePort())], { TMPDIR: tempDir }))
 
   return {
-    ...{ home, cluster, cli, init, editConfig, start },
+    ...{ home, tempDir, cluster, cli, init, editConfig, start },
     kill: async () => up?.stop('SIGKILL'),
 
     /** Prepares the server as the manual says, and waits for the first backups. */
@@ -102,7 +105,7 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
     async close() {
       await up?.stop('SIGTERM')
       await cluster.destroy()
-      await rm(home, { recursive: true, force: true })
+      for (const dir of [home, tempDir]) await rm(dir, { recursive: true, force: true })
     },
   }
 }

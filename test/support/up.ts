@@ -11,8 +11,8 @@ export const WAIT = { timeout: 120_000, interval: 200 }
 export type RunningUp = ReturnType<typeof spawnServer>
 
 /** Starts `holdfast` with these arguments, and collects its output. */
-export function spawnServer(args: string[]) {
-  const child = spawn(process.execPath, [ENTRY, ...args], { env: { ...process.env, HOLDFAST_LOG_LEVEL: '' } })
+export function spawnServer(args: string[], env: NodeJS.ProcessEnv = {}) {
+  const child = spawn(process.execPath, [ENTRY, ...args], { env: { ...process.env, HOLDFAST_LOG_LEVEL: '', ...env } })
   const closed = once(child, 'close')
   let output = ''
   for (const stream of [child.stdout, child.stderr])
@@ -31,8 +31,8 @@ export function spawnServer(args: string[]) {
 }
 
 /** Like {@link spawnServer}, but waits until `holdfast up` is ready. */
-export async function startServer(args: string[]): Promise<RunningUp> {
-  const started = spawnServer(args)
+export async function startServer(args: string[], env?: NodeJS.ProcessEnv): Promise<RunningUp> {
+  const started = spawnServer(args, env)
   const { output, getExitCode } = started
   await until(() => output().includes('Ctrl-C') || getExitCode() !== null, {
     timeoutMs: 180_000,

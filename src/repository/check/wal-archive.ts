@@ -63,6 +63,9 @@ export async function checkWalArchive(
   const listAffected = (file: string) =>
     points.filter((point) => isReplayedFrom(point, file, clusters)).map(({ source, id }) => `${source}/${id}`)
 
+  // A damaged segment that has become a gap was reported above.
+  for (const file of files) gaps.delete(file.name)
+
   // A gap before every backup is no loss. Segments are uploaded concurrently, so a gap may also have closed by now.
   const needed = [...gaps].filter((segment) => points.length === 0 || listAffected(segment).length > 0)
   const missing = await mapConcurrently(needed, async (segment): Promise<WalDamage[]> => {
@@ -82,10 +85,11 @@ export async function checkWalArchive(
 async function checkFile(
   inspection: Inspection,
   archive: string,
-  { name, storedBytes, storageClass }: ArchivedWalFile,
+  { name, storedBytes, storageClass, lastCopy }: ArchivedWalFile,
   readable: Set<string>,
 ): Promise<WalDamage[]> {
-  const record = describeRecord(archive, name)
+  // Earlier copies are known to be damaged, and the last one replaces them.
+  const record = describeRecord(archive, name, lastCopy)
   let objects: Awaited<ReturnType<CheckedRecord['validate']>> = []
   const recordFault = await inspection.checkRecord(record.key, async () => {
     objects = await record.validate(inspection)
@@ -98,9 +102,11 @@ async function checkFile(
   return fault && (await inspection.store.head(record.key)) ? [{ ...fault, target: object ?? record, name }] : []
 }
 
-const describeRecord = (archive: string, name: string): CheckedRecord => ({
-  key: walRecordKey(archive, parseWalName(name)),
-  validate: async (context) => [(await readWalRecord({ ...context, archive }, parseWalName(name))).record.artifact],
+const describeRecord = (archive: string, name: string, copy?: number): CheckedRecord => ({
+  key: walRecordKey(archive, parseWalName(name), copy),
+  validate: async (context) => [
+    (await readWalRecord({ ...context, archive }, parseWalName(name), copy)).record.artifact,
+  ],
 })
 
 /**

@@ -8,9 +8,15 @@
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { createArtifactSource } from '../stream/artifact-source.ts'
 import { type ArchivedWalFile, listWalFiles } from './files.ts'
-import { findWalRecord, parseWalName, qualifyWalName, type ReadableWalArchive, type WalRecord } from './layout.ts'
+import {
+  findWalRecord,
+  parsePieceName,
+  parseWalName,
+  qualifyWalName,
+  type ReadableWalArchive,
+  type WalRecord,
+} from './layout.ts'
 import { parseSegmentSystemId, SEGMENT_HEADER_BYTES } from './system-id.ts'
-import { parsePieceName } from './pieces.ts'
 
 /** A WAL archive, with the decryption key if this machine has it. */
 export type IdentifiableWalArchive = ReadableWalArchive & { identityFile?: string }

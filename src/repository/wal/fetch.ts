@@ -12,12 +12,15 @@ import { createArtifactSource, decompressInto, DOWNLOAD_CONCURRENCY } from '../s
 import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
 import {
   archivePrefix,
+  parsePieceName,
   parseWalName,
+  readWalRecord,
+  tryWalCopies,
   type ReadableWalArchive,
   type WalRecord,
   type FetchableWalArchive,
 } from './layout.ts'
-import { parsePieceName, readPieceChain } from './pieces.ts'
+import { readPieceChain } from './pieces.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { digestOfFile } from '../../util/filesystem/digest.ts'
@@ -45,7 +48,8 @@ export async function fetchWal(
       : (file.systemId ?? findOnlyCluster(await listIdentifiedWalFiles(archive), name, archive.archive))
   const fetchWhole = async () => {
     const record = await findClusterWalRecord(archive, file.name, systemId)
-    return record && fetchParts(archive, [{ record, from: 0 }], destination, signal)
+    const fetchCopy = (copy: WalRecord) => fetchParts(archive, [{ record: copy, from: 0 }], destination, signal)
+    return record && readIntactCopy(archive, record, fetchCopy)
   }
   // A receiver may store the whole segment and delete its pieces at any moment.
   const fetchPieces = async () => {
@@ -62,6 +66,14 @@ export async function fetchWal(
     object: archivePrefix(archive.archive),
     next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
   })
+}
+
+/** Calls `read` with `record`, and after an integrity error with the record of each later copy of that file. */
+function readIntactCopy<T>(archive: ReadableWalArchive, record: WalRecord, read: (copy: WalRecord) => Promise<T>) {
+  const name = { ...parseWalName(record.name), systemId: record.systemId }
+  return tryWalCopies(archive, name, async (copy) =>
+    read(copy === 1 ? record : (await readWalRecord(archive, name, copy)).record),
+  )
 }
 
 /** An archived file, and the offset of its content in the fetched file. */
@@ -114,20 +126,25 @@ export async function hasWalObjects({
  * @throws INTEGRITY if a content differs from its record.
  */
 export async function writeVerifiedFile(
-  { store, identityFile }: FetchableWalArchive,
+  archive: FetchableWalArchive,
   parts: FilePart[],
   path: string,
   { signal, isDurable }: { signal?: AbortSignal; isDurable: boolean },
 ) {
-  const options = { store, identityFile, signal }
+  const options = { store: archive.store, identityFile: archive.identityFile, signal }
+  const readPiece = async ({ artifact }: WalRecord) => {
+    const piece = await buffer(await createArtifactSource(options).read(artifact))
+    requireDigest(artifact, blake3(piece).toString('hex'))
+    return piece
+  }
   const file = await open(path, 'wx', 0o600)
-  const writePart = async ({ record: { artifact, segmentBytes }, from }: FilePart) => {
+  const writePart = async ({ record, from }: FilePart) => {
+    const { artifact, segmentBytes } = record
     if (segmentBytes === undefined) {
       await decompressInto(options, artifact, file.fd)
       return requireDigest(artifact, await digestOfFile(path, signal))
     }
-    const piece = await buffer(await createArtifactSource(options).read(artifact))
-    requireDigest(artifact, blake3(piece).toString('hex'))
+    const piece = await readIntactCopy(archive, record, readPiece)
     await pipeline([piece], createWriteStream(path, { flags: 'r+', start: from }))
     await file.truncate(segmentBytes)
   }

@@ -14,8 +14,12 @@ export interface ArchivedWalFile {
   storedBytes: number
   /** The storage class of the data. Absent for the store's default class. */
   storageClass?: string
-  /** Keys of the file's data objects, excluding its record. */
+  /** The keys of the file's objects, excluding its first record. */
   objects: string[]
+  /** The number of the newest copy, if the file was stored again because it was damaged. */
+  lastCopy?: number
+  /** True if a receiver has marked the file as damaged. See `omitLostFiles`. */
+  hasDamageMarker?: true
 }
 
 /**
@@ -34,10 +38,13 @@ export async function listWalFiles(
     if (!parsed || !isWalKey(key)) continue
     const entry = found.get(parsed.name) ?? { name: parsed.name, archivedAt: modified, storedBytes: 0, objects: [] }
     found.set(parsed.name, entry)
-    if (parsed.isRecord) entry.record = modified
-    else {
+    if (parsed.copy === 1) entry.record = modified
+    else entry.objects.push(key)
+
+    if (parsed.isDamageMarker) entry.hasDamageMarker = true
+    else if (parsed.copy && parsed.copy > (entry.lastCopy ?? 1)) entry.lastCopy = parsed.copy
+    else if (!parsed.copy) {
       entry.storedBytes += size
-      entry.objects.push(key)
       if (storageClass) entry.storageClass = storageClass
     }
     if (modified > entry.archivedAt) entry.archivedAt = modified

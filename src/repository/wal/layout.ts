@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
 import type { Verifier } from '../catalog/signing.ts'
-import { errors, ignoreErrorCodes } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes, isIntegrityError } from '../../core/errors.ts'
 import { artifactSchema, defineRecord } from '../../core/records/schemas.ts'
 import { type StoreReader, findKeyProblem } from '../stores/store.ts'
 
@@ -11,7 +11,10 @@ import { type StoreReader, findKeyProblem } from '../stores/store.ts'
  * segments.
  */
 export const WAL_ROOT = 'holdfast/wal/v1/'
-const RECORD_FILE = 'wal.json'
+/** `wal.json`, or `wal.2.json` and so on for a file that was stored again because it was damaged. */
+const RECORD_FILE = /^wal(?:\.([2-9]|[1-9]\d+))?\.json$/
+/** Says that a receiver found the file damaged, and could not receive it again. */
+const DAMAGE_MARKER_FILE = 'damaged.txt'
 /** The folder for files whose names are not PostgreSQL WAL names. */
 const OTHER_FOLDER = 'other'
 const MAX_NAME_LENGTH = 200
@@ -73,17 +76,42 @@ export function walFilePrefix(archive: string, { name, timeline, systemId }: Wal
   return `${archivePrefix(archive)}${clusterFolder}${timeline === undefined ? OTHER_FOLDER : name.slice(0, 8)}/${name}/`
 }
 
-export const walRecordKey = (archive: string, name: WalName): string => `${walFilePrefix(archive, name)}${RECORD_FILE}`
+/** Returns the key of a file's record. The copies of a file are numbered from 1, and each has its own record and data. */
+export const walRecordKey = (archive: string, name: WalName, copy = 1): string =>
+  `${walFilePrefix(archive, name)}${copy === 1 ? 'wal.json' : `wal.${copy}.json`}`
+
+/** Returns the key of the marker that `markLostFiles` writes. */
+export const walDamageMarkerKey = (archive: string, name: WalName): string =>
+  `${walFilePrefix(archive, name)}${DAMAGE_MARKER_FILE}`
 
 /**
- * Parses an object key of a WAL archive. Returns the qualified name of the archived file, and whether the object is
- * that file's signed record. Returns undefined for unrelated keys.
+ * Parses an object key of a WAL archive. Returns the qualified name of the archived file, and the number of the `copy`
+ * if the object is a signed record. Returns undefined for unrelated keys.
  */
-export function parseWalKey(archive: string, key: string): { name: string; isRecord: boolean } | undefined {
-  const [, systemId, name, file] =
+export function parseWalKey(archive: string, key: string) {
+  const [, systemId, name, file = ''] =
     /^(?:(\d{1,20})\/)?[^/]+\/([^/]+)\/([^/]+)$/.exec(key.slice(archivePrefix(archive).length)) ?? []
   if (name === undefined || (systemId !== undefined && classifyName(name) === 'other')) return undefined
-  return { name: qualifyWalName(name, systemId), isRecord: file === RECORD_FILE }
+  const record = RECORD_FILE.exec(file)
+  return {
+    name: qualifyWalName(name, systemId),
+    copy: record ? Number(record[1] ?? 1) : undefined,
+    isDamageMarker: file === DAMAGE_MARKER_FILE || undefined,
+  }
+}
+
+/** The bytes of `segment` from the offset `from` up to, but excluding, the offset `to`. */
+export interface WalPiece {
+  segment: string
+  from: number
+  to: number
+}
+
+/** Parses the name of a piece, or returns undefined for other files. `segment` keeps the name's system identifier. */
+export function parsePieceName(name: string): WalPiece | undefined {
+  if (parseWalName(name).kind !== 'piece') return undefined
+  const [segment = '', from = '', to = ''] = name.split(/[.-]/)
+  return { segment, from: Number.parseInt(from, 16), to: Number.parseInt(to, 16) }
 }
 
 /**
@@ -137,33 +165,76 @@ export interface FetchableWalArchive extends ReadableWalArchive {
 }
 
 /**
- * Returns the record of a file, or undefined if the file is not archived.
+ * Calls `read` with the number of each copy of a file, until a call finds no damage.
  *
- * @throws SIGNATURE_INVALID or INTEGRITY if the record is invalid or belongs to another file.
+ * @throws The first integrity error if all copies are damaged, or any other error of `read`.
  */
-export async function findWalRecord(archive: ReadableWalArchive, name: WalName): Promise<WalRecord | undefined> {
-  return (await readWalRecord(archive, name).catch(ignoreErrorCodes('NOT_FOUND')))?.record
+export async function tryWalCopies<T>(
+  { archive, store }: Omit<ReadableWalArchive, 'verifier'>,
+  name: WalName,
+  read: (copy: number) => Promise<T>,
+): Promise<T> {
+  let damage: unknown
+  for (let copy = 1; ; copy++) {
+    try {
+      return await read(copy)
+    } catch (error) {
+      if (!isIntegrityError(error)) throw error
+      damage ??= error
+    }
+    if (!(await store.head(walRecordKey(archive, name, copy + 1)))) throw damage
+  }
 }
 
 /**
- * Reads and validates the signed record of a WAL file, and returns it with its stored bytes. Throws NOT_FOUND if the
- * file is not archived.
+ * Returns the first valid record of a file, or undefined if the file is not archived.
+ *
+ * @throws SIGNATURE_INVALID or INTEGRITY if no record is valid.
+ */
+export const findWalRecord = (archive: ReadableWalArchive, name: WalName): Promise<WalRecord | undefined> =>
+  readValidWalRecord(archive, name).catch(ignoreErrorCodes('NOT_FOUND'))
+
+/** Like {@link findWalRecord}, but throws NOT_FOUND if the file is not archived. */
+export const readValidWalRecord = (archive: ReadableWalArchive, name: WalName): Promise<WalRecord> =>
+  tryWalCopies(archive, name, async (copy) => (await readWalRecord(archive, name, copy)).record)
+
+/**
+ * Reads and validates the signed record of one copy of a WAL file, and returns it with its stored bytes.
+ *
+ * @throws NOT_FOUND if that copy does not exist.
+ * @throws SIGNATURE_INVALID or INTEGRITY if the record is invalid, belongs to another file, or describes a piece whose
+ *   size differs from its range.
  */
 export async function readWalRecord(
   archive: ReadableWalArchive,
   name: WalName,
+  copy = 1,
 ): Promise<{ record: WalRecord; bytes: Buffer }> {
-  const key = walRecordKey(archive.archive, name)
+  const key = walRecordKey(archive.archive, name, copy)
   const { record, bytes } = await readRecord(archive, walRecordSchema, key)
   // A valid record that was copied from another name, cluster or archive would supply the wrong WAL.
-  if (record.archive === archive.archive && record.name === name.name && record.systemId === name.systemId)
-    return { record, bytes }
-  throw misplacedRecordError(key, `it belongs to ${record.archive} ${qualifyWalName(record.name, record.systemId)}`)
+  if (record.archive !== archive.archive || record.name !== name.name || record.systemId !== name.systemId)
+    throw misplacedRecordError(key, `it belongs to ${record.archive} ${qualifyWalName(record.name, record.systemId)}`)
+  requireWholePiece(record.name, record.artifact.plainBytes, key)
+  return { record, bytes }
 }
 
-/** Returns true if a key has the name of an archived file's record or data, in any archive. */
+/**
+ * Throws INTEGRITY if `name` is a piece whose range does not have `size` bytes. A recovery would take the missing bytes
+ * for the end of the WAL.
+ *
+ * @param object - Names the piece in the error.
+ */
+export function requireWholePiece(name: string, size: number, object = name): void {
+  const piece = parsePieceName(name)
+  if (!piece || piece.to - piece.from === size) return
+  const message = `${object} is damaged: the piece has ${size} bytes, but its range has ${piece.to - piece.from}`
+  throw errors.integrity(message, { object })
+}
+
+/** Returns true if a key has the name of an archived file's record, data or damage marker, in any archive. */
 export function isWalKey(key: string): boolean {
   const [archive = ''] = key.slice(WAL_ROOT.length).split('/')
-  const isOwnName = key.endsWith(`/${RECORD_FILE}`) || /\.(age|zst)$/.test(key)
-  return key.startsWith(WAL_ROOT) && isOwnName && !findKeyProblem(key) && parseWalKey(archive, key) !== undefined
+  const parsed = key.startsWith(WAL_ROOT) && !findKeyProblem(key) && parseWalKey(archive, key)
+  return !!parsed && (parsed.copy !== undefined || !!parsed.isDamageMarker || /\.(age|zst)$/.test(key))
 }

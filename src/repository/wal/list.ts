@@ -13,6 +13,8 @@ import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './ga
 import { compareKeys } from '../stores/store.ts'
 import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
 import { listPieceChains } from './pieces.ts'
+import { omitLostFiles } from './lost-files.ts'
+import { isIntegrityError } from '../../core/errors.ts'
 
 export { type ArchivedWalFile, listWalFiles }
 
@@ -114,30 +116,56 @@ export async function summarizeWalArchive(
  * Returns the segment size, segments and timeline histories of one PostgreSQL cluster, for planning a recovery.
  *
  * @param files - All files of that cluster. See `selectClusterFiles`.
- * @param readable - The subset of `files` whose signed metadata is intact. Defaults to all files. Reading damaged
- *   metadata throws.
+ * @param readable - The subset of `files` whose signed metadata is intact. Defaults to all files. A damaged
+ *   record of a history file throws.
  */
 export async function readPostgresArchive(
   archive: ReadableWalArchive,
   files: readonly ArchivedWalFile[],
   readable = files,
 ): Promise<WalArchiveListing> {
-  // All segments have the same size, which is fixed when the cluster is created.
-  const newest = readable.findLast(isSegment) ?? listPieceChains(readable)[0]?.[0]
-  const record = newest && (await findWalRecord(archive, parseWalName(newest.name)))
   const histories: WalArchiveListing['histories'] = {}
   for (const name of getFileNames(readable).map(parseWalName)) {
     if (name.kind !== 'history' || name.timeline === undefined) continue
     const history = (await findWalRecord(archive, name))?.history
     if (history) histories[name.timeline] = history
   }
-  const segmentBytes = record?.segmentBytes ?? record?.artifact.plainBytes ?? DEFAULT_SEGMENT_BYTES
+  const segmentBytes = await readSegmentBytes(archive, readable)
+  return omitContinuedSegments({ segmentBytes, segments: await listStoredSegments(archive, files), histories })
+}
+
+/** Returns the whole and the incomplete segments among the files of one cluster. Throws if the store cannot be read. */
+export async function listStoredSegments(
+  archive: ReadableWalArchive,
+  all: readonly ArchivedWalFile[],
+): Promise<WalArchiveListing['segments']> {
+  const files = await omitLostFiles(archive, all)
   const describe = (name: string, at: Date) => ({ wal: parseWalName(name).name, storedAt: at.toISOString() })
   const whole = files.filter(isSegment).map(({ name, archivedAt }) => describe(name, archivedAt))
   const open = listPieceChains(files)
     .flatMap((chain) => chain.slice(-1))
     .map(({ segment, archivedAt, to }) => ({ ...describe(segment, archivedAt), endOffset: to }))
-  return omitContinuedSegments({ segmentBytes, segments: [...whole, ...open], histories })
+  return [...whole, ...open]
+}
+
+/** The number of records that are tried for the segment size. If all are invalid, a signing key is probably missing. */
+const MAX_SIZE_SAMPLES = 10
+
+/** All segments have the same size, which is fixed when the cluster is created, so any valid record has it. */
+async function readSegmentBytes(archive: ReadableWalArchive, files: readonly ArchivedWalFile[]): Promise<number> {
+  const samples = [...files.filter(isSegment).reverse(), ...listPieceChains(files).flat()].slice(0, MAX_SIZE_SAMPLES)
+  let damage: unknown
+  for (const { name } of samples) {
+    try {
+      const record = await findWalRecord(archive, parseWalName(name))
+      if (record) return record.segmentBytes ?? record.artifact.plainBytes
+    } catch (error) {
+      if (!isIntegrityError(error)) throw error
+      damage ??= error
+    }
+  }
+  if (damage) throw damage
+  return DEFAULT_SEGMENT_BYTES
 }
 
 const getFileNames = (files: readonly ArchivedWalFile[]): string[] => files.map(({ name }) => name)

@@ -4,27 +4,22 @@
  */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { type ArchivedWalFile, listWalFiles } from './files.ts'
-import { parseWalName, qualifyWalName, type ReadableWalArchive, readWalRecord, walFilePrefix } from './layout.ts'
-
-/** The bytes of `segment` from the offset `from` up to, but excluding, the offset `to`. */
-export interface WalPiece {
-  segment: string
-  from: number
-  to: number
-}
+import {
+  parsePieceName,
+  parseWalName,
+  qualifyWalName,
+  type ReadableWalArchive,
+  readValidWalRecord,
+  walFilePrefix,
+  type WalPiece,
+} from './layout.ts'
+import { omitLostFiles } from './lost-files.ts'
 
 const formatOffset = (offset: number) => offset.toString(16).toUpperCase().padStart(8, '0')
 
 /** Returns the file name of a piece, such as `000000010000000000000003.00000000-000001A8.piece`. */
 export const formatPieceName = ({ segment, from, to }: WalPiece): string =>
   `${segment}.${formatOffset(from)}-${formatOffset(to)}.piece`
-
-/** Parses the name of a piece, or returns undefined for other files. `segment` keeps the name's system identifier. */
-export function parsePieceName(name: string): WalPiece | undefined {
-  if (parseWalName(name).kind !== 'piece') return undefined
-  const [segment = '', from = '', to = ''] = name.split(/[.-]/)
-  return { segment, from: Number.parseInt(from, 16), to: Number.parseInt(to, 16) }
-}
 
 type PieceFile = ArchivedWalFile & WalPiece
 
@@ -66,9 +61,9 @@ export async function listSegmentFiles(archive: ReadableWalArchive, segment: str
  * @throws SIGNATURE_INVALID or INTEGRITY if a record is invalid.
  */
 export async function readPieceChain(archive: ReadableWalArchive, segment: string, systemId: string | undefined) {
-  const [chain = []] = listPieceChains(await listSegmentFiles(archive, segment, systemId))
+  const [chain = []] = listPieceChains(await omitLostFiles(archive, await listSegmentFiles(archive, segment, systemId)))
   return mapConcurrently(chain, async ({ name, from }) => ({
     from,
-    record: (await readWalRecord(archive, parseWalName(name))).record,
+    record: await readValidWalRecord(archive, parseWalName(name)),
   }))
 }

@@ -6,7 +6,7 @@ import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { type ReplicateObjectsOptions, replicateObjects } from '../catalog/replicate-objects.ts'
 import { errors, hasErrorCode, isUnusableRecordError } from '../../core/errors.ts'
 import { type Store, putOnce } from '../stores/store.ts'
-import { parseWalName, type ReadableWalArchive, walRecordKey, readWalRecord } from './layout.ts'
+import { parseWalName, type ReadableWalArchive, readWalRecord, tryWalCopies, walRecordKey } from './layout.ts'
 
 /**
  * The number of WAL files per replication batch. The files of a batch are copied concurrently, because request latency
@@ -62,9 +62,15 @@ async function replicateWalFile(
   name: string,
   options: ReplicateObjectsOptions,
 ): Promise<number> {
-  const key = walRecordKey(from.archive, parseWalName(name))
-  const { record, bytes } = await readWalRecord(from, parseWalName(name))
-  await replicateObjects(from.store, to, [record.artifact], { ...options, onProgress: undefined })
+  const file = parseWalName(name)
+  const { record, bytes } = await tryWalCopies(from, file, async (copy) => {
+    const stored = await readWalRecord(from, file, copy)
+    await replicateObjects(from.store, to, [stored.record.artifact], { ...options, onProgress: undefined })
+    return stored
+  })
+
+  // Only the intact copy is replicated, so it is the first copy in the replica.
+  const key = walRecordKey(from.archive, file)
   if (await putOnce(to, key, bytes)) return record.artifact.storedBytes
   throw errors.storeConflict(`Cannot replicate ${name} to ${to.name}: a different record exists at ${key}`, {
     object: key,

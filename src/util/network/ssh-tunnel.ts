@@ -61,18 +61,26 @@ export function openTunnel(bastion: SshHost, host: string, port: string): Promis
 }
 
 async function createTunnel(bastion: SshHost, destination: string): Promise<SshTunnel> {
-  let current: SshProcess | undefined
+  /** The last process takes new connections. An earlier one has lost its socket, but may still carry connections. */
+  let processes: SshProcess[] = []
   let refusal = { at: Number.NEGATIVE_INFINITY, reason: '' }
   let connections = 0
-  const idleTimer = setTimeout(() => connections === 0 && current?.stop(), IDLE_MS).unref()
+  const stopIfIdle = () => {
+    if (connections === 0) for (const ssh of processes) ssh.stop()
+  }
+  const idleTimer = setTimeout(stopIfIdle, IDLE_MS).unref()
   const onRefusal = (reason: string) => {
     refusal = { at: performance.now(), reason }
   }
   const start = async (signal?: AbortSignal) => {
     idleTimer.refresh()
+    const last = processes.at(-1)
+    if (last?.isRunning() && !last.hasLostSocket()) return last.waitForLogin(signal)
+
     // The process is shared, so the watchdog of one attempt must not stop it.
-    if (!current?.isRunning()) current = withoutWatchdog(() => startSsh(bastion, destination, onRefusal))
-    return current.waitForLogin(signal)
+    const next = withoutWatchdog(() => startSsh(bastion, destination, onRefusal))
+    processes = [...processes.filter((ssh) => ssh.isRunning()), next]
+    return next.waitForLogin(signal)
   }
 
   const server = createServer({ allowHalfOpen: true, noDelay: true }, (client) => {
@@ -120,6 +128,8 @@ interface SshProcess {
    */
   waitForLogin(signal?: AbortSignal): Promise<string>
   isRunning(): boolean
+  /** True if the socket was deleted after the login, as by a cleaner of the temporary folder. */
+  hasLostSocket(): boolean
   stop(): void
 }
 
@@ -152,15 +162,17 @@ function startSsh(bastion: SshHost, destination: string, onRefusal: (reason: str
   cleanups.add(stop)
   void exited.then(stop)
 
+  let isLoggedIn = false
   const waitForLogin = async (signal?: AbortSignal) => {
     const limits = { timeoutMs: 2_000 * SSH_CONNECT_SECONDS, everyMs: 10, label: `ssh to ${bastion.host}`, signal }
     await becomesTrue(async () => !isRunning() || existsSync(path), limits)
-    if (isRunning() && existsSync(path)) return path
+    isLoggedIn = isRunning() && existsSync(path)
+    if (isLoggedIn) return path
     stop()
     await drainStreams(stderr)
     throw tunnelError(bastion, destination, output.trim().replace(/\s+/g, ' ') || 'the connection timed out')
   }
-  return { waitForLogin, isRunning, stop }
+  return { waitForLogin, isRunning, hasLostSocket: () => isLoggedIn && !existsSync(path), stop }
 }
 
 /** The messages of ssh, each with the next step. */

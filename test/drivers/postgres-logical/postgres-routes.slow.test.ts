@@ -3,7 +3,7 @@
  * and a real sshd.
  */
 import dns from 'node:dns/promises'
-import { readFile, rm, writeFile } from 'node:fs/promises'
+import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { syncBuiltinESMExports } from 'node:module'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
@@ -300,6 +300,17 @@ describe('a server with TLS and passwords', () => {
     await queryValue(connection, 'select 1').finally(() => first.stop())
     await startOtherSshd({ dir: join(dir, 'restarted'), port: first.port })
     await expect.poll(() => queryValue(connection, 'select 1'), { timeout: 60_000 }).toBe(1)
+  })
+
+  it('connects again if the socket of a tunnel was deleted, and keeps its open sessions', async () => {
+    const folder = await mkdtemp(join(dir, 'temporary-'))
+    const connection = await throughBastion('', toBastion(await startOtherSshd({ dir: join(dir, 'cleaned') })))
+    vi.stubEnv('TMPDIR', folder)
+    const session = await connect(connection).finally(() => vi.unstubAllEnvs())
+    onTestFinished(() => closeSession(session))
+    await rm(folder, { recursive: true })
+    expect(await queryValue(connection, 'select 1')).toBe(1)
+    expect(await queryValue(session, 'select 2')).toBe(2)
   })
 
   it('lets a process exit while its tunnel is open', async () => {

@@ -1,7 +1,4 @@
 /** Stores a stream of WAL in an archive: each finished segment whole, and the open segment in pieces. */
-import { createReadStream } from 'node:fs'
-import { appendFile, rm, writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
 import { segmentEnd, segmentName, type WalSegmentId } from '../../../core/wal/lsns.ts'
 import { formatPieceName, listPieceChains, listSegmentFiles } from '../../../repository/wal/pieces.ts'
 import { deleteSupersededPieces } from '../../../repository/wal/prune.ts'
@@ -9,28 +6,31 @@ import { pushStreamedWal, type StreamedCluster, type WritableWalArchive } from '
 
 interface SegmentWriterOptions extends StreamedCluster {
   archive: WritableWalArchive
-  /** An empty directory. It holds at most one segment and one piece. */
-  dir: string
   signal: AbortSignal
 }
 
 type ByteRange = { from: number; to: number }
 
-/** Receives the bytes of one segment from its start. The methods throw the errors of `pushWal`. */
+/**
+ * Receives the bytes of one segment from its start. It keeps them in memory, because a segment can stay open for weeks,
+ * and a temporary file can vanish. The methods throw the errors of `pushWal`.
+ */
 export class SegmentWriter {
   readonly #options: SegmentWriterOptions
   readonly #name: string
   readonly #start: bigint
+  readonly #bytes: Buffer
   #received = 0
   #stored = 0
-  /** The last piece of an earlier receiver, until it was compared with the server's WAL. */
-  #unconfirmed: ByteRange | undefined
+  /** The pieces of an earlier receiver, until they were compared with the server's WAL. */
+  #unconfirmed: ByteRange[] = []
   pieceCount = 0
 
   constructor(options: SegmentWriterOptions, segment: WalSegmentId) {
     this.#options = options
     this.#name = segmentName(segment, options.segmentBytes)
     this.#start = segmentEnd(segment.number - 1, options.segmentBytes)
+    this.#bytes = Buffer.alloc(options.segmentBytes)
   }
 
   /** The number of bytes that the segment still lacks. */
@@ -46,47 +46,44 @@ export class SegmentWriter {
   /** Continues after the pieces that an earlier receiver has stored. Call it before `append`. */
   async resume(): Promise<void> {
     const [chain = []] = listPieceChains(await this.#listFiles())
-    this.#unconfirmed = chain.at(-1)
+    this.#unconfirmed = chain
     this.pieceCount = chain.length
   }
 
   /** Adds at most `room` bytes, and stores the segment if that completes it. */
   async append(bytes: Buffer): Promise<void> {
-    const path = join(this.#options.dir, this.#name)
-    await appendFile(path, bytes)
-    this.#received += bytes.length
+    this.#received += bytes.copy(this.#bytes, this.#received)
 
-    // Storing a piece again fails if the server now has other WAL there, as after a rollback of its disk.
-    if (this.#unconfirmed && this.#received >= this.#unconfirmed.to) {
-      await this.#storeRange(this.#unconfirmed)
-      this.#unconfirmed = undefined
+    // Storing the pieces again replaces those that are damaged. It fails if the server now has other WAL there, as
+    // after a rollback of its disk.
+    const last = this.#unconfirmed.at(-1)
+    if (last && this.#received >= last.to) {
+      await this.#pushPieces(this.#unconfirmed)
+      this.#stored = last.to
+      this.#unconfirmed = []
     }
     if (this.room > 0) return
 
-    await this.#push(path)
+    await pushStreamedWal(this.#options.archive, [{ name: this.#name, bytes: this.#bytes }], this.#options)
     this.#stored = this.#received
     if (this.pieceCount > 0) await deleteSupersededPieces(this.#options.archive, await this.#listFiles())
   }
 
   /** Stores the new bytes as a piece. Returns false, without a request to the store, if there are none. */
   async storePiece(): Promise<boolean> {
-    if (this.#unconfirmed || this.#received === this.#stored) return false
-    await this.#storeRange({ from: this.#stored, to: this.#received })
+    if (this.#unconfirmed.length > 0 || this.#received === this.#stored) return false
+    await this.#pushPieces([{ from: this.#stored, to: this.#received }])
+    this.#stored = this.#received
     this.pieceCount++
     return true
   }
 
-  async #storeRange({ from, to }: ByteRange): Promise<void> {
-    const { dir } = this.#options
-    const path = join(dir, formatPieceName({ segment: this.#name, from, to }))
-    await writeFile(path, createReadStream(join(dir, this.#name), { start: from, end: to - 1 }))
-    await this.#push(path)
-    this.#stored = to
-  }
-
-  async #push(path: string): Promise<void> {
-    await pushStreamedWal(this.#options.archive, path, this.#options)
-    await rm(path)
+  #pushPieces(ranges: ByteRange[]): Promise<void> {
+    const pieces = ranges.map(({ from, to }) => ({
+      name: formatPieceName({ segment: this.#name, from, to }),
+      bytes: this.#bytes.subarray(from, to),
+    }))
+    return pushStreamedWal(this.#options.archive, pieces, this.#options)
   }
 
   #listFiles() {

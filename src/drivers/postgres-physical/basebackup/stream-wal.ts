@@ -1,6 +1,4 @@
 /** Streams the WAL of a primary into its archive. The archive alone says where to resume. */
-import { mkdtemp, rm, writeFile } from 'node:fs/promises'
-import { join } from 'node:path'
 import { errors, hasErrorCode, HoldfastError, messageOf } from '../../../core/errors.ts'
 import {
   formatLsn,
@@ -24,9 +22,11 @@ import {
   withWalSender,
 } from '../../../postgres/replication/wal-receiver.ts'
 import { listIdentifiedWalFiles, selectClusterFiles } from '../../../repository/wal/clusters.ts'
-import { readPostgresArchive } from '../../../repository/wal/list.ts'
+import { parsePieceName, parseWalName, qualifyWalName } from '../../../repository/wal/layout.ts'
+import { type ArchivedWalFile, listStoredSegments } from '../../../repository/wal/list.ts'
+import { findWalDamage, markLostFiles } from '../../../repository/wal/lost-files.ts'
+import { selectSupersededPieces } from '../../../repository/wal/pieces.ts'
 import { DIVERGED_CLUSTER_HINT, pushStreamedWal } from '../../../repository/wal/push.ts'
-import { createProcessTempDir } from '../../../util/filesystem/process-temp-dir.ts'
 import { SegmentWriter } from './segment-writer.ts'
 
 /** With the time to notice and upload it, a commit is stored within ten seconds. */
@@ -36,41 +36,53 @@ const MAX_PIECES = 100
 const SLOT_INTERVAL_MS = 30_000
 const UNDEFINED_FILE = '58P01'
 
-type StreamJob = WalStreamRequest & { connection: string; dir: string }
+type StreamJob = WalStreamRequest & { connection: string }
 type StreamedServer = Awaited<ReturnType<typeof identifySystem>> & { segmentBytes: number }
 
 const isMissingFile = (error: unknown) => (error as { code?: string }).code === UNDEFINED_FILE
 
 /**
  * Streams until the server shuts down. WAL that the server has already removed is skipped, which leaves a gap.
+ * Damage at the end of the archive is replaced with the server's WAL, or else becomes a gap too.
  *
  * @throws STORE_CONFLICT if the archive has other WAL of the same cluster and timeline.
  * @throws SOURCE_UNREACHABLE if the server is a standby, or the error of a lost connection or of the store.
  */
 export async function streamWal({ connection }: { connection: string }, request: WalStreamRequest): Promise<void> {
-  const job = { ...request, connection, dir: await createProcessTempDir('wal') }
-  try {
-    // The slot comes first, because it must keep the WAL especially while the repository is unreachable.
-    const segmentBytes = await withSession(job, (client) => preparePrimary(job, client))
-    const server = { ...(await withWalSender(connection, job.signal, identifySystem)), segmentBytes }
-    const listing = await prepareArchive(job, server)
+  const job = { ...request, connection }
 
-    const range = listContiguousRanges(server.timeline, listing).at(-1)
-    if (range && range.endLsn > (await withWalSender(connection, job.signal, identifySystem)).lsn)
-      throw errors.storeConflict(
-        `Cannot stream the WAL: ${job.archive.archive} has timeline ${server.timeline} up to ${formatLsn(range.endLsn)}, but the server is only at ${formatLsn(server.lsn)}`,
-        { object: job.archive.archive, next: DIVERGED_CLUSTER_HINT },
-      )
+  // The slot comes first, because it must keep the WAL especially while the repository is unreachable.
+  const segmentBytes = await withSession(job, (client) => preparePrimary(job, client))
+  const server = { ...(await withWalSender(connection, job.signal, identifySystem)), segmentBytes }
+  const { listing, files } = await prepareArchive(job, server)
 
+  const range = listContiguousRanges(server.timeline, listing).at(-1)
+  if (range && range.endLsn > (await withWalSender(connection, job.signal, identifySystem)).lsn)
+    throw errors.storeConflict(
+      `Cannot stream the WAL: ${job.archive.archive} has timeline ${server.timeline} up to ${formatLsn(range.endLsn)}, but the server is only at ${formatLsn(server.lsn)}`,
+      { object: job.archive.archive, next: DIVERGED_CLUSTER_HINT },
+    )
+
+  if (range) {
     // The last stored segment is received again if the server still has it, to prove that both have the same history.
-    const starts = range ? [range.last.number, segmentNumberAt(range.endLsn, segmentBytes)] : []
-    for (const start of new Set(starts))
-      if (await streamFrom(job, server, listing, { start, first: range?.first.number ?? start })) return
-    const start = segmentNumberAt(await withSession(job, (client) => readOldestLsn(client, job.slot)), segmentBytes)
-    await streamFrom(job, server, listing, { start, first: start })
-  } finally {
-    await rm(job.dir, { recursive: true, force: true })
+    if (await streamFrom(job, server, listing, { start: range.last.number, first: range.first.number })) return
+
+    // The server cannot replace that segment any more. If it is damaged, the next one begins a new range.
+    const isLost = await markLostFiles(job.archive, selectSegmentFiles(files, segmentName(range.last, segmentBytes)))
+    const next = segmentNumberAt(range.endLsn, segmentBytes)
+    const continuation = { start: next, first: isLost ? next : range.first.number }
+    if (next > range.last.number && (await streamFrom(job, server, listing, continuation))) return
   }
+
+  const start = segmentNumberAt(await withSession(job, (client) => readOldestLsn(client, job.slot)), segmentBytes)
+  await streamFrom(job, server, listing, { start, first: start })
+}
+
+/** Returns the whole segment among `files`, or else its pieces. */
+function selectSegmentFiles(files: readonly ArchivedWalFile[], segment: string): ArchivedWalFile[] {
+  const own = files.filter(({ name }) => parseWalName(parsePieceName(name)?.segment ?? name).name === segment)
+  const superseded = new Set(selectSupersededPieces(own).map(({ name }) => name))
+  return own.filter(({ name }) => !superseded.has(name))
 }
 
 /** Sessions are short, because an open one would prevent a restore in place of its database. */
@@ -99,26 +111,32 @@ async function readOldestLsn(client: Client, slot: string): Promise<bigint> {
   return parseLsn(await queryValue(client, sql, slot))
 }
 
-/** Stores the history files of the server's timeline and its ancestors, and lists the archived WAL of its cluster. */
-async function prepareArchive(job: StreamJob, server: StreamedServer): Promise<WalArchiveListing> {
+/**
+ * Stores the history files of the server's timeline and its ancestors, and lists the archived WAL of its cluster. The
+ * history and the segment size come from the server, so that no damaged record can stop the receiver.
+ */
+async function prepareArchive(job: StreamJob, server: StreamedServer) {
   const { archive, signal } = job
   await archive.store.checkId?.()
   const files = selectClusterFiles(await listIdentifiedWalFiles({ ...archive, canUseCache: true }), server.systemId)
-  const { segments, histories } = await readPostgresArchive(archive, files)
 
   const storeHistory = async (timeline: number) => {
-    const path = join(job.dir, historyFileName(timeline))
     const text = await withWalSender(job.connection, signal, (sender) => readTimelineHistory(sender, timeline))
-    await writeFile(path, text)
-    await pushStreamedWal(archive, path, { ...server, signal })
-    histories[timeline] = parseHistory(text)
+    const file = { name: historyFileName(timeline), bytes: Buffer.from(text) }
+    await pushStreamedWal(archive, [file], { ...server, signal })
+    return parseHistory(text)
   }
   // The current file is stored even if it exists, which fails if another server has used this timeline.
-  if (server.timeline > 1) await storeHistory(server.timeline)
-  for (const { timeline } of histories[server.timeline] ?? [])
-    if (timeline > 1 && !histories[timeline])
+  const ancestors = server.timeline > 1 ? await storeHistory(server.timeline) : []
+  for (const { timeline } of ancestors)
+    if (timeline > 1 && (await findWalDamage(archive, qualifyWalName(historyFileName(timeline), server.systemId))))
       await storeHistory(timeline).catch((error: unknown) => isMissingFile(error) || Promise.reject(error))
-  return { segments, histories, segmentBytes: server.segmentBytes }
+
+  const segments = await listStoredSegments(archive, files)
+  return {
+    files,
+    listing: { segments, histories: { [server.timeline]: ancestors }, segmentBytes: server.segmentBytes },
+  }
 }
 
 /**
@@ -163,7 +181,7 @@ async function streamSpan(
   const present = await identifySystem(sender)
   if (present.systemId !== server.systemId || present.timeline !== server.timeline) return false
 
-  const options = { ...job, ...server, dir: await mkdtemp(join(job.dir, 'span-')) }
+  const options = { ...job, ...server }
   let number = from
   let writer = new SegmentWriter(options, { timeline, number })
   await writer.resume()

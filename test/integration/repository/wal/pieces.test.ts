@@ -5,6 +5,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { discardIfLocalIsLonger, fetchWal } from '../../../../src/repository/wal/fetch.ts'
 import { listWalFiles, summarizeWalArchive } from '../../../../src/repository/wal/list.ts'
+import { markLostFiles, omitLostFiles } from '../../../../src/repository/wal/lost-files.ts'
 import { formatPieceName } from '../../../../src/repository/wal/pieces.ts'
 import { deleteSupersededPieces } from '../../../../src/repository/wal/prune.ts'
 import { pushStreamedWal } from '../../../../src/repository/wal/push.ts'
@@ -18,7 +19,7 @@ let under: ArchiveUnderTest
 let archive: ReturnType<ArchiveUnderTest['on']>
 
 const push = async (name: string, body = BODY, systemId = '7') =>
-  pushStreamedWal(archive, await under.file(name, body), {
+  pushStreamedWal(archive, [{ name, bytes: body }], {
     systemId,
     segmentBytes: MIB,
     signal: new AbortController().signal,
@@ -51,6 +52,31 @@ it('fails for a damaged piece, instead of ending the WAL there', async () => {
   await pushPiece(100, 200)
   await archive.store.delete((await listWalFiles(archive)).files[1]?.objects[0] ?? '')
   await expect(expectFetched(100)).rejects.toMatchObject({ code: 'INTEGRITY' })
+})
+
+it('stores no piece whose size differs from its range', async () => {
+  const name = formatPieceName({ segment: SEGMENT, from: 100, to: 200 })
+  await expect(push(name, BODY.subarray(100, 150))).rejects.toMatchObject({ code: 'INTEGRITY' })
+  expect(await listNames()).toHaveLength(1)
+})
+
+it('replicates the intact copy of a piece that was stored again', async () => {
+  await archive.store.delete((await listWalFiles(archive)).files[0]?.objects[0] ?? '')
+  await pushPiece(0, 100)
+  const replica = createMemoryStore()
+  expect(await replicateWal(archive, replica, await listNames(), {})).toMatchObject({ segments: 1, unusable: [] })
+  await expectFetched(100, under.on(replica))
+})
+
+it('takes a lost file for a gap only if no replica has it', async () => {
+  const replica = createMemoryStore()
+  await replicateWal(archive, replica, await listNames(), {})
+  await archive.store.delete((await listWalFiles(archive)).files[0]?.objects[0] ?? '')
+  expect(await markLostFiles(archive, (await listWalFiles(archive)).files)).toBe(true)
+  const { files } = await listWalFiles(archive)
+  expect(await omitLostFiles(archive, files)).toEqual([])
+  const replicated = { ...archive, replicas: async () => [under.on(replica)] }
+  expect(await omitLostFiles(replicated, files)).toEqual(files)
 })
 
 it('fetches the whole segment if it replaces the pieces meanwhile', async () => {

@@ -4,6 +4,7 @@ import { appendFile, readFile, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { createMemoryStore, type MemoryStore } from '../../../support/memory-store.ts'
+import { createSigner, generateSigningKey } from '../../../../src/repository/catalog/signing.ts'
 import type { Store } from '../../../../src/repository/stores/store.ts'
 import { fetchWal } from '../../../../src/repository/wal/fetch.ts'
 import { pushWal } from '../../../../src/repository/wal/push.ts'
@@ -84,20 +85,36 @@ describe('pushWal', () => {
     expect((await fetched()).equals(first)).toBe(true)
   })
 
-  it('fails a repeated push if the stored object is truncated or missing', async () => {
+  it.each([
+    ['truncated', (key: string) => store.overwrite(key, Buffer.from('cut'))],
+    ['missing', (key: string) => store.delete(key)],
+  ])('stores another copy if the stored object is %s, and still refuses other content', async (_, damage) => {
     const path = await under.file(NAME)
     await pushWal(under.on(store), path)
-    const [data = ''] = await keysIn(store)
-    store.overwrite(data, Buffer.from('cut'))
-    await expect(pushWal(under.on(store), path)).rejects.toMatchObject({ code: 'INTEGRITY', object: data })
-    await store.delete(data)
-    await expect(pushWal(under.on(store), path)).rejects.toMatchObject({ code: 'INTEGRITY', object: data })
+    await damage((await keysIn(store))[0] ?? '')
+    await expect(pushWal(under.on(store), await under.file(NAME))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
+    const keys = await keysIn(store)
+
+    expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'archived' })
+    expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'same' })
+    expect(await keysIn(store)).toEqual(expect.arrayContaining([...keys, `${PLACE}wal.2.json`]))
+    expect((await fetched()).equals(await readFile(path))).toBe(true)
+
+    await deleteWalFiles(under.on(store), (await listWalFiles(under.on(store))).files)
+    expect(await keysIn(store)).toEqual([])
   })
 
-  it('fails a repeated push if the existing record has an untrusted signature', async () => {
+  it('does not count a record with a wrong signature as archived', async () => {
     const path = await under.file(NAME)
     await pushWal({ ...under.on(store), signer: stranger }, path)
-    await expect(pushWal(under.on(store), path)).rejects.toMatchObject({ code: 'SIGNATURE_INVALID' })
+    expect(await pushWal(under.on(store), path)).toMatchObject({ outcome: 'archived' })
+    expect((await fetched()).equals(await readFile(path))).toBe(true)
+  })
+
+  it('refuses other content than that of a server with an unknown signing key', async () => {
+    const signer = createSigner({ keyId: 'other-server', ...generateSigningKey() })
+    await pushWal({ ...under.on(store), signer }, await under.file(NAME))
+    await expect(pushWal(under.on(store), await under.file(NAME))).rejects.toMatchObject({ code: 'STORE_CONFLICT' })
   })
 })
 

@@ -27,8 +27,9 @@ describe('WAL storage keys', () => {
   it('parse back to the file name, and distinguish the record from the data', () => {
     for (const text of ['000000010000000000000003', '00000002.history', 'wal.json', 'x.log']) {
       const name = parseWalName(text)
-      expect(parseWalKey('shop', walRecordKey('shop', name))).toEqual({ name: text, isRecord: true })
-      expect(parseWalKey('shop', `${walFilePrefix('shop', name)}0a1b.zst.age`)).toEqual({ name: text, isRecord: false })
+      expect(parseWalKey('shop', walRecordKey('shop', name))).toEqual({ name: text, copy: 1 })
+      expect(parseWalKey('shop', walRecordKey('shop', name, 12))).toEqual({ name: text, copy: 12 })
+      expect(parseWalKey('shop', `${walFilePrefix('shop', name)}0a1b.zst.age`)).toEqual({ name: text })
     }
   })
 
