@@ -3,7 +3,7 @@ import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
 import { formatTimeSpan, printable } from '../../src/core/format.ts'
 import { findEmptiedTables, omittedNames } from '../../src/core/points/omissions.ts'
-import { getHistoryTime, type Manifest } from '../../src/core/records/schemas.ts'
+import { getHistoryTime, type Manifest, type Omission } from '../../src/core/records/schemas.ts'
 import type { LiveTarget, RestoreDiff } from '../../src/driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { formatChangeLines } from '../../src/driver-kit/confirm-in-place.ts'
@@ -23,6 +23,8 @@ interface InPlaceFacts {
   target: LiveTarget
   /** Sentences about what the restore leaves out or cannot check. */
   limits?: readonly string[]
+  /** The omissions that apply to this restore. By default, all of the manifest. */
+  omissions?: readonly Omission[]
   /**
    * The comparison with the live data, or the reason why the driver did not compare them. Absent if the driver cannot
    * compare.
@@ -40,9 +42,10 @@ export function describeRestorePreview({
   safetyBackup,
   target,
   limits = [],
+  omissions = manifest.omissions ?? [],
   difference,
 }: InPlaceFacts): Preview {
-  const { id, kind, omissions = [] } = manifest
+  const { id, kind } = manifest
   const age = formatTimeSpan(getHistoryTime(manifest))
   const origin = `${id}, ${kind === 'recovered' ? 'the state of' : 'taken'} ${age} ago`
   const emptied = findEmptiedTables(manifest)
@@ -93,7 +96,8 @@ export function describeRestorePreview({
         'Nothing more: the database does not exist, so no safety backup is needed. The writes after the backup do not come back.',
       ],
     }
-  const protection = isBackedUp ? SAFETY_BACKUP : 'NO SAFETY BACKUP of this data is taken.'
+  const ofSource = `A safety backup of the source is taken first. Do not rely on it for ${options.into}, which may be outside the source.`
+  const protection = isBackedUp ? SAFETY_BACKUP : safetyBackup ? ofSource : 'NO SAFETY BACKUP of this data is taken.'
   if (typeof difference !== 'object') {
     const notListed = difference === undefined ? [] : [`The changes are not listed: ${difference}.`]
     return { ...preview, loss: [describeLostChanges(options, age), ...lostRows, ...notListed, protection] }
@@ -111,7 +115,7 @@ export function describeRestorePreview({
 }
 
 function describeLostChanges(
-  { time, sequence, endOfLog, mode, parts, server }: DriverRestoreOptions,
+  { time, sequence, endOfLog, mode, parts, server, into }: DriverRestoreOptions,
   age: string,
 ): string {
   if (server?.isSource === false)
@@ -119,6 +123,7 @@ function describeLostChanges(
   const scope = parts ? 'to the restored parts' : 'to the live data'
   if (mode === 'empty') return 'Nothing: the restore fails if the destination has data.'
   if (mode === 'upsert') return 'The current value of every item that is also in the recovery point.'
+  if (into !== undefined) return `The present contents of ${into}, if it has any.`
   if (endOfLog) return `All changes ${scope} that are not in the archived WAL.`
   const start = time ?? (sequence === undefined ? `the backup, ${age} ago` : `event ${sequence}`)
   return `All changes ${scope} since ${start}, including those made after this preview.`

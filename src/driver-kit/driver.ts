@@ -6,7 +6,7 @@
  * may be killed at any time, so every method must be safe to repeat. test/conformance/driver.ts tests each driver
  * against this contract.
  */
-import type { VerificationCheck } from '../core/records/schemas.ts'
+import type { Omission, VerificationCheck } from '../core/records/schemas.ts'
 import type { ExternalRepository, Importer, PointInTime, Snapshots } from './capabilities.ts'
 import type {
   BackupJob,
@@ -132,6 +132,8 @@ export interface InPlace<C, Staged> {
    * the operator's confirmation. May return the limits of the restore as sentences, such as objects that it leaves out.
    */
   check?(job: Omit<ConfirmedJob<C>, 'dir'>): Promise<string[]> | Promise<void>
+  /** Returns the omissions of the recovery point that apply to a restore with these options. By default, all do. */
+  selectOmissions?(job: Pick<RestoreJob<C>, 'manifest' | 'options'>): Omission[]
   /**
    * Returns true if an earlier `commit` with the same `job.confirm` was interrupted while replacing the live data.
    *

@@ -191,10 +191,13 @@ function openInPlace<C extends { driver: string }>(
           (await inPlace.check?.({ ...job, requireConfirmed: async (target) => void described.push(target) })) ??
           undefined
         const target = described[0] ?? (await inPlace.identify(job, job.options))
-        if (!inPlace.isDiffExpensive) return { target, limits, difference: await diff?.(job).catch(messageOf) }
+        const omissions = inPlace.selectOmissions?.(job)
+        if (!inPlace.isDiffExpensive)
+          return { target, limits, omissions, difference: await diff?.(job).catch(messageOf) }
         return {
           target,
           limits,
+          omissions,
           difference: `comparing takes long. To list them, run holdfast point diff ${source.source} ${job.manifest.id}`,
         }
       }),

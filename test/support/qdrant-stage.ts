@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import type { QdrantClient } from '@qdrant/js-client-rest'
 import { afterAll, beforeAll } from 'vitest'
+import type { Warning } from '../../src/core/warnings.ts'
 import type { VerificationCheck, Manifest } from '../../src/core/records/schemas.ts'
 import type { InPlaceCommitResult } from '../../src/driver-kit/driver.ts'
 import type { Source } from '../../src/drivers/source.ts'
@@ -49,7 +50,7 @@ export interface Stage {
   aside(
     manifest: Manifest,
     choice?: DriverRestoreOptions,
-  ): Promise<{ limits?: string[]; swap(): Promise<InPlaceCommitResult>; remove(): Promise<void> }>
+  ): Promise<{ limits?: string[]; warnings?: Warning[]; swap(): Promise<InPlaceCommitResult>; remove(): Promise<void> }>
   /** Lists the files in the snapshot directory, including those of deleted collections. */
   snapshotFiles(): Promise<string[]>
   /** Makes the next such request wait on the server until it is released. */
@@ -153,8 +154,13 @@ async function openStage(
       const dir = join(scratchRoot, `restore-${++runs}`)
       const request = () => ({ context: contextFor(), manifest, artifacts: stage.artifacts(), dir, options: choice })
       const limits = await live.check(request(), confirm)
-      const { staged } = await live.stage(request())
-      return { limits, swap: () => live.commit(request(), confirm, staged), remove: () => live.rollback(request()) }
+      const { staged, warnings } = await live.stage(request())
+      return {
+        limits,
+        warnings,
+        swap: () => live.commit(request(), confirm, staged),
+        remove: () => live.rollback(request()),
+      }
     },
     async snapshotFiles() {
       const entries = await readdir(join(server.dir, 'snapshots'), { recursive: true, withFileTypes: true })

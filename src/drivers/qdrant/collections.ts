@@ -1,4 +1,5 @@
 /** Qdrant API calls for collections, aliases and snapshots, and the selection of a source's collections. */
+import { hash } from 'node:crypto'
 import type { Schemas } from '@qdrant/js-client-rest'
 import { globToRegExp } from '../../core/format.ts'
 import { ignoreNotFound, type QdrantServer } from './client.ts'
@@ -19,6 +20,20 @@ export interface SnapshotOwner {
 export const INTERNAL_PREFIX = 'holdfast_'
 /** True for Holdfast's temporary collections and aliases. They are never backed up. */
 export const isTemporaryName = (name: string): boolean => /^holdfast_(backup|scratch|staging)_/.test(name)
+/**
+ * Limits on the length of a collection's name, in bytes. Qdrant builds file names from it, which may have 255 bytes.
+ * Version 1.19 takes the snapshot of a name with 160 bytes, and fails with 210. Temporary collections get no snapshot.
+ */
+export const MAX_NAME_BYTES = { generated: 160, chosen: 190, temporary: 200 }
+
+/** Returns `name` if it fits into `maxBytes`, and otherwise its start with a hash of the whole name. */
+export function shortenName(name: string, maxBytes: number): string {
+  if (Buffer.byteLength(name) <= maxBytes) return name
+  const suffix = `_${hash('sha256', name).slice(0, 8)}`
+  const { read } = new TextEncoder().encodeInto(name, new Uint8Array(maxBytes - suffix.length))
+  return `${name.slice(0, read)}${suffix}`
+}
+
 /** Request options that select the long snapshot timeout, for requests whose duration grows with the amount of data. */
 export const SLOW = { timeout: 'snapshot' } as const
 

@@ -28,11 +28,13 @@ import {
   listCollections,
   listSourceCollections,
   listUserAliases,
+  MAX_NAME_BYTES,
   removeTemporaryCollection,
   selectCollections,
 } from './collections.ts'
 import { comparePoints, getExpectedFacts, listSettingDifferences } from './compare-collection.ts'
 import type { QdrantSourceConfig } from './config.ts'
+import { selectOmissions } from './export-gaps.ts'
 import {
   applySettings,
   findCollectionSnapshot,
@@ -79,6 +81,7 @@ type CheckJob = Omit<QdrantRestoreJob, 'dir'>
 export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
   restoreOptions: ['parts', 'into', 'mode'],
   identify,
+  selectOmissions,
 
   async check(job) {
     const { manifest, options } = job
@@ -90,6 +93,11 @@ export const inPlace: InPlace<QdrantSourceConfig, CollectionPlan[]> = {
           object: 'into',
           next: 'choose another name',
         },
+      )
+    if (Buffer.byteLength(options.into ?? '') > MAX_NAME_BYTES.chosen)
+      throw errors.inputInvalid(
+        `Cannot restore into ${options.into}: Qdrant cannot take the snapshot of a collection with such a long name, so later backups would fail`,
+        { object: 'into', next: `choose a name of at most ${MAX_NAME_BYTES.chosen} bytes` },
       )
     const nodes = await openNodes(job)
     if (isExportRestore(job)) for (const collection of collections) requireArtifact(manifest, collection, 'export')

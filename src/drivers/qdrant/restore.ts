@@ -17,9 +17,17 @@ import {
   type QdrantNodes,
 } from './client.ts'
 import { type CollectionCopy, planCopy } from './collection-copy.ts'
-import { deleteSnapshot, getServerVersion, INTERNAL_PREFIX, removeTemporaryCollection } from './collections.ts'
+import {
+  deleteSnapshot,
+  getServerVersion,
+  INTERNAL_PREFIX,
+  MAX_NAME_BYTES,
+  removeTemporaryCollection,
+  shortenName,
+} from './collections.ts'
 import { compareCollection, isDataError } from './compare-collection.ts'
 import type { QdrantSourceConfig } from './config.ts'
+import { describeExportGaps } from './export-gaps.ts'
 import {
   findCollectionSnapshot,
   getRunTag,
@@ -90,7 +98,7 @@ export async function restore(job: QdrantRestoreJob): Promise<RestoreOutput> {
   await openScratchRecord(dir).write(record)
   const prefix = `${INTERNAL_PREFIX}scratch_${getRunTag(job)}_`
   const triesExport = !record.isExport && !job.promote && job.depth !== 'restore'
-  const notes: string[] = []
+  const { notes = [], warnings } = describeExportGaps(job)
   for (const collection of collections) {
     const recorded = await readRecordedCollection(job, collection)
     await writeFile(storedPartPath(dir, collection, 'config'), canonicalJson(recorded), { mode: 0o600 })
@@ -99,22 +107,24 @@ export async function restore(job: QdrantRestoreJob): Promise<RestoreOutput> {
       const trial = await planCopy(
         nodes,
         collection,
-        `${INTERNAL_PREFIX}scratch_${getRunTag(job)}-export_${collection}`,
+        toScratchName(`${INTERNAL_PREFIX}scratch_${getRunTag(job)}-export_${collection}`),
         recorded,
       )
       record.exportChecks.push(await tryExport(job, record, { ...trial, isTrial: true }))
     }
-    const copy = await planCopy(nodes, collection, `${prefix}${collection}`, recorded)
+    const copy = await planCopy(nodes, collection, toScratchName(`${prefix}${collection}`), recorded)
     record.collections[collection] = copy.name
     await loadCollection(job, record, copy)
     if (copy.isSplit) notes.push(describeSplit(copy))
   }
   await saveRecord(job, record)
   const keyHeader = apiKey === undefined ? '' : '-H "api-key: $QDRANT_API_KEY" '
-  const connect = `curl ${keyHeader}${quoteShellArg(`${url}/collections/${encodeURIComponent(`${prefix}${collections[0] ?? ''}`)}`)}`
+  const connect = `curl ${keyHeader}${quoteShellArg(`${url}/collections/${encodeURIComponent(record.collections[collections[0] ?? ''] ?? prefix)}`)}`
   const target = { kind: 'scratch', dir, connection: url, database: prefix, connect, hasExternalData: true } as const
-  return { target, bytes: manifest.sizeBytes, notes: notes.length > 0 ? notes : undefined }
+  return { target, bytes: manifest.sizeBytes, notes: notes.length > 0 ? notes : undefined, warnings }
 }
+
+const toScratchName = (name: string): string => shortenName(name, MAX_NAME_BYTES.temporary)
 
 function describeSplit({ collection, groups }: CollectionCopy): string {
   const names = groups.slice(0, 20).map((group) => `${formatShardKey(group.key)} is ${group.collection}`)

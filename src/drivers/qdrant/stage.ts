@@ -20,8 +20,10 @@ import {
   listCollections,
   listSnapshots,
   listUserAliases,
+  MAX_NAME_BYTES,
   removeTemporaryCollection,
   selectCollections,
+  shortenName,
 } from './collections.ts'
 import {
   getRunTag,
@@ -33,6 +35,7 @@ import {
   readStoredSample,
   uploadFileName,
 } from './load-collection.ts'
+import { describeExportGaps } from './export-gaps.ts'
 import { ALIASES, selectCollectionsToRestore } from './manifest.ts'
 import { compareCollection } from './compare-collection.ts'
 
@@ -80,7 +83,8 @@ export async function stageCollections(job: QdrantRestoreJob): Promise<StageResu
       .catch(() => {})
     throw error
   }
-  return { database: plan.map(({ final }) => final).join(', '), staged: plan, bytes: job.manifest.sizeBytes }
+  const database = plan.map(({ final }) => final).join(', ')
+  return { database, staged: plan, bytes: job.manifest.sizeBytes, ...describeExportGaps(job) }
 }
 
 /**
@@ -118,10 +122,11 @@ async function planCollections(job: QdrantRestoreJob, nodes: QdrantNodes): Promi
     // Clients that use an alias do not depend on the collection name, so the staging collection can be kept.
     const canSwitch = kept.length > 0 && existing.includes(collection) && !isExportRestore(job)
     // The index tells apart two collections that differ only in their suffix.
-    const restoredName = `${collection.replace(RESTORED_SUFFIX, '')}${restoredInfix(job)}${attempt}${index}`
-    const newName = options.into ?? (canSwitch ? restoredName : undefined)
+    const suffix = `${restoredInfix(job)}${attempt}${index}`
+    const base = shortenName(collection.replace(RESTORED_SUFFIX, ''), MAX_NAME_BYTES.generated - suffix.length)
+    const newName = options.into ?? (canSwitch ? `${base}${suffix}` : undefined)
     if (newName !== undefined) return { collection, staging: newName, final: newName, aliases, kept }
-    const staging = `${stagingPrefix(job)}${attempt}_${collection}`
+    const staging = shortenName(`${stagingPrefix(job)}${attempt}_${collection}`, MAX_NAME_BYTES.temporary)
     return { collection, staging, final: collection, aliases, kept: kept.filter((name) => name !== collection) }
   })
   const overwritten = plan.flatMap(({ staging, final }) =>

@@ -8,6 +8,7 @@ import { join } from 'node:path'
 import { afterEach, beforeEach, describe, expect, it } from 'vitest'
 import type { BackupRequest, SnapshotHandle } from '../../../src/driver-kit/job.ts'
 import { openServer } from '../../../src/drivers/qdrant/client.ts'
+import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
 import { waitForQueuedUpdates } from '../../../src/drivers/qdrant/detect-writes.ts'
 import { createArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
@@ -248,6 +249,38 @@ it('deferred points are recorded as an omission of the export, and the recovery 
     points_count: 70,
     config: { optimizer_config: optimizers_config },
   })
+})
+
+it('names the gap of an export in the preview and the result only if the restore loads that export', async () => {
+  const optimizers_config = { prevent_unoptimized: true, indexing_threshold: 1, max_optimization_threads: 0 }
+  await stage.client.createCollection('late', { vectors: { size: 4, distance: 'Dot' }, optimizers_config })
+  await stage.client.upsert('late', { points: Array.from({ length: 70 }, (_, id) => ({ id, vector: [id, 1, 2, 3] })) })
+  await stage.configure({ timeouts: { snapshot: '20s' } })
+  const manifest = await stage.point()
+  const findGap = async (options: DriverRestoreOptions) => {
+    const request = { context: contextFor(), manifest, artifacts: stage.artifacts(), options }
+    const { omissions = manifest.omissions } = (await stage.driver.inPlace?.preview(request)) ?? {}
+    const { warnings = [], remove } = await stage.aside(manifest, options)
+    await remove()
+    return [omissions?.length, warnings.filter(({ message }) => message.includes('6 points')).length]
+  }
+  expect(await findGap({ parts: ['late'], mode: 'upsert' })).toEqual([1, 1])
+  expect(await findGap({ parts: ['late'] })).toEqual([0, 0])
+  expect(await findGap({ parts: ['images'], mode: 'upsert' })).toEqual([0, 0])
+})
+
+it('restores a collection with a long name so that it can be backed up again', async () => {
+  const name = 'x'.repeat(190)
+  await fillPlain(stage.client, name)
+  await stage.client.updateCollectionAliases({
+    actions: [{ create_alias: { alias_name: 'long', collection_name: name } }],
+  })
+  const manifest = await stage.point()
+  expect(failures(await stage.verification(manifest))).toEqual([])
+  const { database } = await (await stage.aside(manifest, { parts: [name] })).swap()
+  expect(database.length).toBeLessThanOrEqual(160)
+  await stage.point()
+  await expect(stage.aside(manifest, { parts: [name], into: 'y'.repeat(210) })).rejects.toThrow('long name')
 })
 
 it("keeps another client's snapshot that has replaced the backup's snapshot in the same second", async () => {

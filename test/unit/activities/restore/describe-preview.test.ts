@@ -19,3 +19,15 @@ it('does not present omitted role passwords as a loss', () => {
   expect(notes).toEqual([])
   expect(background?.slice(1)).toEqual([expect.stringContaining('Existing roles keep their passwords')])
 })
+
+it('says whether a safety backup is taken before a restore under another name', () => {
+  const manifest = { id: 'id', driver: 'qdrant', createdAt: new Date().toISOString() } as Manifest
+  const target = { name: 'the live server', fingerprint: 'a', condition: 'this is the right server' }
+  const describeLoss = (safetyBackup: boolean) =>
+    describeRestorePreview({ manifest, options: { into: 'copy' }, safetyBackup, target }).loss
+  expect(describeLoss(true)).toEqual([
+    'The present contents of copy, if it has any.',
+    expect.stringContaining('A safety backup of the source is taken first'),
+  ])
+  expect(describeLoss(false).at(-1)).toContain('NO SAFETY BACKUP')
+})
