@@ -187,6 +187,7 @@ export async function stageServer(job: RedisRestoreJob): Promise<StageResult<str
     await startScratch(job, { databases: getDatabaseCount(manifest), listen })
     await requireModules(job)
     requireChecksPassed(manifest, await verify({ ...job, depth: 'full', checks: [] }))
+    await withLiveServer(job, (client, address) => requireAppendOnlyRewrite(job, client, address))
     return {
       database,
       bytes: manifest.sizeBytes,
@@ -256,8 +257,8 @@ export function commitServer(
     // finished the commit.
     if (info['role'] === 'master' && info['master_replid2'] === replicationId) {
       await stopReplication(client)
-      await awaitAppendOnlyRewrite(job, client)
-      return { database: address, overwritten, notes }
+      const warnings = await warnUnlessDurable(job, client, address)
+      return { database: address, overwritten, notes, warnings: warnings.length > 0 ? warnings : undefined }
     }
     const next = 'start the restore again'
     const master = await readScratchMaster(dir).catch((cause: unknown) => {
@@ -277,7 +278,7 @@ export function commitServer(
     }
     await awaitSynced(job, client, Number(master.info['sync_full']))
     const warnings = await verifyAndPromote(job, client, address)
-    await awaitAppendOnlyRewrite(job, client)
+    warnings.push(...(await warnUnlessDurable(job, client, address)))
     // A failed Sentinel lookup must not fail the completed restore.
     notes.push(...(await buildSentinelReminders(job, client).catch(() => [])))
     return { database: address, overwritten, notes, warnings: warnings.length > 0 ? warnings : undefined }
@@ -397,27 +398,50 @@ async function verifyLiveServer(job: RedisRestoreJob, live: RedisClient): Promis
   }
 }
 
+const REWRITE_ADVICE = 'check the server log: the server needs space and write access in "dir" and in "appenddirname"'
+
 /**
- * Waits for the AOF rewrite that follows a full sync. Until the rewrite ends, the restored data would not survive a
- * restart.
+ * Lets the live server rewrite its append-only file, while that still has the old data. After a full sync, a server
+ * that cannot do so may have no data after its next restart.
+ *
+ * @throws SOURCE_UNFIT if the rewrite fails. If the user may not start one, the result of the last one counts.
  */
-async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, live: RedisClient): Promise<void> {
-  const isWritten = async () => {
+async function requireAppendOnlyRewrite(job: RedisRestoreJob, live: RedisClient, address: string): Promise<void> {
+  if ((await readInfo(live, 'persistence'))['aof_enabled'] !== '1') return
+  const isRefused = await live.bgrewriteaof().then(
+    () => false,
+    (error: unknown) => /^ERR Can't execute an AOF/.test(messageOf(error)),
+  )
+  if (isRefused || !(await awaitAppendOnlyRewrite(job, live)))
+    refuse(
+      `Cannot restore in place, and nothing was changed: ${address} cannot rewrite its append-only file, so the restored data would not survive a restart`,
+      `${REWRITE_ADVICE}. Then run BGREWRITEAOF, and start the restore again. To restore without that file: CONFIG SET appendonly no`,
+    )
+}
+
+/** Waits for the rewrite that follows a full sync, and returns a warning if it fails. */
+async function warnUnlessDurable(job: RedisRestoreJob, live: RedisClient, address: string): Promise<Warning[]> {
+  if (await awaitAppendOnlyRewrite(job, live)) return []
+  const problem = `${address} has the restored data only in memory, because it cannot rewrite its append-only file`
+  return toWarnings('step-failed', `${problem}. DO NOT RESTART it until BGREWRITEAOF has succeeded; ${REWRITE_ADVICE}`)
+}
+
+/** Waits until no rewrite of the append-only file is pending. Returns false as soon as the server reports a failure. */
+async function awaitAppendOnlyRewrite({ signal, onProgress }: RedisRestoreJob, live: RedisClient): Promise<boolean> {
+  const readOutcome = async () => {
     onProgress({ phase: 'append-only file' })
     const info = await readInfo(live, 'persistence')
-    if (info['aof_enabled'] !== '1') return true
-    return (
-      info['aof_rewrite_in_progress'] === '0' &&
-      info['aof_rewrite_scheduled'] === '0' &&
-      info['aof_last_bgrewrite_status'] === 'ok'
-    )
+    if (info['aof_enabled'] !== '1') return 'ok'
+    const isScheduled = info['aof_rewrite_scheduled'] !== '0'
+    if (info['aof_rewrite_in_progress'] !== '0' || (isScheduled && info['rdb_bgsave_in_progress'] !== '0'))
+      return undefined
+
+    // The server schedules a failed rewrite again and again.
+    if (info['aof_last_bgrewrite_status'] !== 'ok') return 'failed'
+    return isScheduled ? undefined : 'ok'
   }
-  await until(isWritten, {
-    timeoutMs: TRANSFER_TIMEOUT_MS,
-    everyMs: 100,
-    label: 'the rewrite of the append-only file',
-    signal,
-  })
+  const label = 'the rewrite of the append-only file'
+  return (await until(readOutcome, { timeoutMs: TRANSFER_TIMEOUT_MS, everyMs: 100, label, signal })) === 'ok'
 }
 
 /**

@@ -97,8 +97,9 @@ export const pgbouncerStep: StepType<Step> = {
     const resumeCommand = admin(`RESUME "${database}"`)
     const host = `$(${admin('SHOW DATABASES')} | awk -F'|' '$1 == "${database}" { print $2 }')`
     const cacheSeconds = `$(${admin('SHOW DNS_HOSTS')} | awk -F'|' -v host="$host" '$1 == host { print $2 + 1 }')`
+    const awaitDrained = `while ${admin('SHOW SERVERS')} | cut -d'|' -f3 | grep -Fx ${quoteShellArg(database)}; do sleep 1; done`
     return {
-      run: [admin(`${mode === 'planned' ? 'PAUSE' : 'KILL'} "${database}"`)],
+      run: mode === 'planned' ? [admin(`PAUSE "${database}"`), awaitDrained] : [admin(`KILL "${database}"`)],
       undo: [resumeCommand],
       release: [`host=${host}`, `cached=${cacheSeconds}`, 'sleep "$((cached + 0))"', resumeCommand],
     }
@@ -125,10 +126,19 @@ export const pgbouncerStep: StepType<Step> = {
  * Pauses the database, and waits until its server connections are closed. The console stays blocked if that takes too
  * long.
  */
-async function pause({ database, drainTimeout }: Step, admin: Client): Promise<string> {
-  const drainMs = parseDurationMs(drainTimeout)
-  if (await Promise.race([admin.query(`PAUSE "${database}"`), delay(drainMs, false, { ref: false })]))
-    return `${database} is paused`
+async function pause(step: Step, admin: Client): Promise<string> {
+  const { database, drainTimeout } = step
+
+  // Once anybody has used WAIT_CLOSE, PgBouncer 1.26.1 answers PAUSE at once, so its reply is no evidence.
+  let reply: Promise<unknown> | undefined
+  const isDrained = async () => {
+    reply ??= admin.query(`PAUSE "${database}"`)
+    await reply
+    const { rows: servers } = await admin.query<{ database: string }>('SHOW SERVERS')
+    return !servers.some((server) => server.database === database) && (await readDatabase(admin, step)).paused
+  }
+  const wait = { timeoutMs: parseDurationMs(drainTimeout), everyMs: 10, label: `${database} to be paused` }
+  if (await becomesTrue(isDrained, wait)) return `${database} is paused`
   throw errors.checkFailed(
     `Cannot pause ${database} in PgBouncer: a transaction was still open after ${drainTimeout}`,
     {

@@ -50,6 +50,10 @@ export const redisStep: StepType<Step, { wasReplica: boolean }> = {
       if (mode === 'planned' || job.signal.aborted) throw error
     }
     await setMaster(step, to, ['NO', 'ONE'], job)
+    if (!(await isMaster(step, to, job)))
+      throw errors.checkFailed(`Redis at ${step.addresses[to]} has accepted REPLICAOF NO ONE, but is a replica`, {
+        next: 'find the client that changes its replication, such as Sentinel, and retry the step',
+      })
     return { detail: `${promoted}; it may lack the last writes, and ${step.addresses[from]} is not fenced` }
   },
 

@@ -4,6 +4,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, afterEach, beforeAll, beforeEach, describe, expect, it } from 'vitest'
 import { type RedisServer, startRedis } from '../../../scripts/toolbox/redis.ts'
+import { ignoreErrno } from '../../../src/core/errors.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import type { DriverRestoreOptions } from '../../../src/driver-kit/job.ts'
@@ -127,6 +128,29 @@ describe('restoring Redis in place', () => {
     const info = String(await ask(server.url, 'INFO', 'persistence'))
     expect(info).toContain('aof_rewrite_in_progress:0')
     expect(Number(/aof_last_rewrite_time_sec:(\d+)/.exec(info)?.[1])).toBeGreaterThan(0)
+  })
+
+  /** Takes the names of the next files of a rewrite, because file modes do not stop a server that runs as root. */
+  const breakRewrites = async () => {
+    for (let number = 1; number < 30; number++)
+      await mkdir(join(server.dir, 'appendonlydir', `appendonly.aof.${number}.base.rdb`)).catch(ignoreErrno('EEXIST'))
+  }
+
+  it('is refused before any change if the server cannot rewrite its append-only file', async () => {
+    await breakRewrites()
+    await expect(stage()).rejects.toMatchObject({ code: 'SOURCE_UNFIT', next: expect.stringContaining('BGREWRITEAOF') })
+    expect(await ask(server.url, 'GET', 'later')).toBe('goes')
+    expect(await running()).toEqual([])
+  })
+
+  it('warns instead of waiting if the rewrite of the restored data fails', async () => {
+    const [confirm, staged] = [await live().fingerprint(), await stage()]
+    await breakRewrites()
+    const { warnings } = await commit(confirm, staged)
+    expect(warnings).toMatchObject([{ message: expect.stringMatching(/only in memory.*DO NOT RESTART/) }])
+    expect(await contentsOf(server.url)).toBe(before)
+    // A server does not shut down while it lacks its append-only file.
+    await ask(server.url, 'CONFIG', 'SET', 'appendonly', 'no')
   })
 
   it('resumes after an attempt was cancelled in any phase', async () => {
