@@ -14,6 +14,7 @@ ARG POSTGRES_VERSIONS="14 15 16 17 18"
 
 # The user has the ID of postgres in the official PostgreSQL image, so that a worker can share a volume with such a server.
 # locales-all is needed to restore a database with any collation, and libgomp1 to load FalkorDB's module.
+# libnss-wrapper lets initdb run if the container is started with a user who has no account.
 RUN groupadd --gid 999 postgres \
  && useradd --uid 999 --gid 999 --create-home --home-dir /var/lib/holdfast postgres \
  && apt-get update \
@@ -22,7 +23,7 @@ RUN groupadd --gid 999 postgres \
  && if [ "$POSTGRES_VERSIONS" != 17 ]; then /usr/share/postgresql-common/pgdg/apt.postgresql.org.sh -y; fi \
  && apt-get install --yes --no-install-recommends \
       $(for version in $POSTGRES_VERSIONS; do echo "postgresql-$version postgresql-$version-cron postgresql-$version-pgvector postgresql-$version-postgis-3"; done) \
-      age bind9-dnsutils bubblewrap git gnupg kubectl libgomp1 locales-all nats-server openssh-client openssl pgbackrest \
+      age bind9-dnsutils bubblewrap git gnupg kubectl libgomp1 libnss-wrapper locales-all nats-server openssh-client openssl pgbackrest \
       redis-server redis-tools rocksdb-tools socat sqlite3 tini valkey-server zstd \
  && rm -rf /var/lib/apt/lists/* /etc/ssl/private/ssl-cert-snakeoil.key
 

@@ -108,7 +108,13 @@ async function startServer({ dir, signal }: ServerJob, { prepare, isTied, truste
   await mkdir(home, { recursive: true, mode: 0o700 })
   const { program, args, inputs = [], readable = [], writable = [], ...network } = await prepare()
   // The marker identifies the server even if it changes its working directory.
-  let command: Command = { program, args, cwd: dir, env: { HOME: home, ...markerEnv(dir) }, ...trusted }
+  let command: Command = {
+    program,
+    args,
+    cwd: dir,
+    env: { HOME: home, USER: 'holdfast', ...markerEnv(dir) },
+    ...trusted,
+  }
   if (!trusted) {
     await giveToScratchUser(dir, [home, ...writable, ...inputs])
     command = await sandboxed(command, {

@@ -191,7 +191,9 @@ async function startServer(options: EmbeddedServerOptions) {
   ]
   const sandboxProblem = await findSandboxProblem()
   // Only the server is marked. A signal to the sandbox's own processes would kill the server before it has shut down.
-  const variables = Object.entries({ GOGC, ...markerEnv(stateFile) }).map((entry) => entry.join('='))
+  // Without USER and HOME, Temporal does not start for a user who has no entry in /etc/passwd.
+  const env = { GOGC, USER: 'holdfast', HOME: dir, ...markerEnv(stateFile) }
+  const variables = Object.entries(env).map((entry) => entry.join('='))
   const listens = [{ port }, ...(uiPort ? [{ port: uiPort }] : [])]
   const sandbox = { dir, listens, readable: [program], keepsRoot: true }
   const daemon = await startDaemon(
@@ -286,8 +288,9 @@ async function serverExitedError(code: number | null, stateFile: string, logFile
   // The sandbox reports a signal as an exit code above 128.
   const ending =
     code === null || code > 128 ? 'was killed' : `exited with code ${code}${code && fatal ? `: ${fatal}` : ''}`
+  const hasOtherCause = fatal !== undefined && !/sql|database|schema|persistence/i.test(fatal)
   return errors.temporalUnreachable(`The Temporal server ${ending}`, {
     object: logFile,
-    next: `read ${logFile}. If it blames the database, ${describeReset(stateFile)}`,
+    next: hasOtherCause ? `read ${logFile}` : `read ${logFile}. If it blames the database, ${describeReset(stateFile)}`,
   })
 }

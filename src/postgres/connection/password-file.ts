@@ -4,8 +4,8 @@
  * @see https://www.postgresql.org/docs/18/libpq-pgpass.html
  */
 import { readFile, stat } from 'node:fs/promises'
-import { homedir } from 'node:os'
 import { join } from 'node:path'
+import { getHomeDir } from '../../util/process/command.ts'
 import type { ConnectionParams } from './connection-parameters.ts'
 import { throwUnreadable } from './tls-options.ts'
 
@@ -39,7 +39,7 @@ export async function findPassword(params: ConnectionParams): Promise<string | u
  */
 async function findDefaultFile({ hostaddr, holdfast_ssh }: ConnectionParams): Promise<string | undefined> {
   if (process.env['PGPASSWORD'] || !(hostaddr || holdfast_ssh)) return undefined
-  const path = process.env['PGPASSFILE'] || join(homedir(), '.pgpass')
+  const path = process.env['PGPASSFILE'] || join(getHomeDir(), '.pgpass')
   // libpq ignores a file that other users can access.
   const stats = await stat(path).catch(() => undefined)
   return stats?.isFile() && (stats.mode & 0o077) === 0 ? path : undefined

@@ -6,9 +6,9 @@
 import { existsSync } from 'node:fs'
 import { readdir, readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
-import { homedir } from 'node:os'
 import { join } from 'node:path'
 import type { ConnectionOptions, SecureVersion } from 'node:tls'
+import { getHomeDir } from '../../util/process/command.ts'
 import { type ConnectionParams, invalidConnectionError, isTlsRequired } from './connection-parameters.ts'
 
 /**
@@ -69,7 +69,7 @@ async function readRevocationLists(
 }
 
 function findDefaultFile(name: string | undefined): string | undefined {
-  const path = name && join(homedir(), '.postgresql', name)
+  const path = name && join(getHomeDir(), '.postgresql', name)
   return path && existsSync(path) ? path : undefined
 }
 

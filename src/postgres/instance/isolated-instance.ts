@@ -7,6 +7,7 @@
  */
 import { globSync, realpathSync } from 'node:fs'
 import { lchown, mkdir, readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { userInfo } from 'node:os'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -19,7 +20,7 @@ import {
 } from '../../driver-kit/scratch-dir.ts'
 import { type Command, requireProgram } from '../../util/process/command.ts'
 import { processesIn, stopProcessesIn } from '../../util/process/find-processes.ts'
-import { lookUpOsUser, SCRATCH_USER } from '../../util/process/launch.ts'
+import { lookUpOsUser, OWN_PASSWD_ENTRY, SCRATCH_USER } from '../../util/process/launch.ts'
 import { createUsageProbe, sendSignal } from '../../util/process/procfs.ts'
 import { run } from '../../util/process/run.ts'
 import { findSandboxProblem, type Sandbox, sandboxed } from '../../util/process/sandbox.ts'
@@ -103,8 +104,32 @@ export async function initScratchCluster(
   if (!(await findSandboxProblem())) return void (await run(await sandboxPostgres(initdb, { dir }), { signal }))
   // initdb requires an account, which `SCRATCH_USER` has only in a sandbox.
   await giveTreeToPostgres(dir, 'nobody')
-  await run({ ...initdb, user: 'nobody', cwd: dir }, { signal })
+  await run({ ...initdb, user: 'nobody', cwd: dir, env: await provideAccount(dir) }, { signal })
   await giveTreeToPostgres(dir, SCRATCH_USER)
+}
+
+/**
+ * Returns the environment in which a program finds an account for the user of this process. If that user has none,
+ * nss_wrapper supplies one from a file in `dir`, as in the official PostgreSQL image.
+ *
+ * @throws TOOL_MISSING if that library is needed and not installed.
+ */
+async function provideAccount(dir: string): Promise<Command['env']> {
+  try {
+    userInfo()
+    return undefined
+  } catch (cause) {
+    const [library] = globSync('/usr/lib{,64,/*}/libnss_wrapper.so')
+    if (!library)
+      throw errors.toolMissing(`Cannot run initdb: the user ${process.getuid?.()} has no entry in /etc/passwd`, {
+        object: 'libnss_wrapper.so',
+        cause,
+        next: 'add an entry for that user, or install the package libnss-wrapper',
+      })
+    const passwd = join(dir, 'passwd')
+    await writeFile(passwd, `${OWN_PASSWD_ENTRY}\n`)
+    return { LD_PRELOAD: library, NSS_WRAPPER_PASSWD: passwd, NSS_WRAPPER_GROUP: '/etc/group' }
+  }
 }
 
 /**

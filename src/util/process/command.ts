@@ -52,8 +52,17 @@ type ProgramQuery = Pick<Command, 'program' | 'env' | 'cwd'>
 /** The programs that src/util/programs/required-programs.ts may install into the cache directory. */
 const INSTALLED_PROGRAMS = ['age', 'age-keygen', 'zstd', 'temporal']
 
+/** Returns the home directory. A user without HOME and without an entry in /etc/passwd gets a path that is missing. */
+export function getHomeDir(): string {
+  try {
+    return homedir()
+  } catch {
+    return '/nonexistent'
+  }
+}
+
 /** Returns the directory for the programs that Holdfast downloads: HOLDFAST_CACHE, or ~/.cache/holdfast. */
-export const cacheDir = (): string => resolve(process.env['HOLDFAST_CACHE'] || join(homedir(), '.cache', 'holdfast'))
+export const cacheDir = (): string => resolve(process.env['HOLDFAST_CACHE'] || join(getHomeDir(), '.cache', 'holdfast'))
 
 /** Returns the directory that has the downloaded programs, or links to them. */
 export const cacheBin = (): string => join(cacheDir(), 'bin')

@@ -204,6 +204,8 @@ interface OsUser {
  */
 export const SCRATCH_USER = 'holdfast-scratch'
 export const SCRATCH_PASSWD_ENTRY = `${SCRATCH_USER}:x:65521:65521::/:/bin/false`
+/** An entry for the user of this process, who may have none in /etc/passwd, as on a NAS or in a container. */
+export const OWN_PASSWD_ENTRY = `holdfast-worker:x:${process.getuid?.()}:${process.getgid?.()}::/:/bin/false`
 
 /**
  * Looks up an operating system user by name.

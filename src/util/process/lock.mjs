@@ -4,7 +4,7 @@
  */
 import { createHash } from 'node:crypto'
 import { createServer } from 'node:net'
-import { platform, userInfo } from 'node:os'
+import { platform } from 'node:os'
 import { setTimeout as pause } from 'node:timers/promises'
 
 /**
@@ -18,7 +18,7 @@ import { setTimeout as pause } from 'node:timers/promises'
 export async function withLock(name, work, options = {}) {
   // Only Linux has abstract sockets. Other systems run without a lock.
   if (platform() !== 'linux') return work()
-  const digest = createHash('sha256').update(`${userInfo().uid} ${name}`).digest('hex').slice(0, 32)
+  const digest = createHash('sha256').update(`${process.getuid?.()} ${name}`).digest('hex').slice(0, 32)
   let server = await tryListen(`\0holdfast-${digest}`)
   if (!server) options.onWait?.()
   while (!server) {

@@ -10,7 +10,7 @@ import { join } from 'node:path'
 import { fileURLToPath } from 'node:url'
 import { hasErrorCode, messageOf } from '../../core/errors.ts'
 import { cacheDir, type Command, requireProgram } from './command.ts'
-import { resolveRunAsUser, SCRATCH_PASSWD_ENTRY, SCRATCH_USER } from './launch.ts'
+import { OWN_PASSWD_ENTRY, resolveRunAsUser, SCRATCH_PASSWD_ENTRY, SCRATCH_USER } from './launch.ts'
 import { run } from './run.ts'
 import { confineWithLandlock, probeLandlock } from './landlock.ts'
 import { buildSeccompFilter } from './seccomp.ts'
@@ -220,7 +220,7 @@ function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivi
   bwrap.push('--chdir', sandbox?.dir ? realpathSync(sandbox.dir) : '/', '--')
 
   // bubblewrap reads /etc/passwd and the seccomp filter from file descriptors 8 and 9, so a shell opens them first.
-  const passwdInput = `8< <(printf '%s\\n' "$(</etc/passwd)" ${SCRATCH_PASSWD_ENTRY})`
+  const passwdInput = `8< <(printf '%s\\n' "$(</etc/passwd)" ${SCRATCH_PASSWD_ENTRY} ${OWN_PASSWD_ENTRY})`
   const filterInput = `9< <(printf '${buildSeccompFilter().replace(/../g, '\\x$&')}')`
   const openInputs = [
     requireProgram({ program: 'bash' }),
