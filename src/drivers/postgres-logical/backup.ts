@@ -10,6 +10,7 @@ import { createOmissions, excludedBy, type OmissionCollector } from '../../core/
 import { ALL_TABLES, describeMissedComparisons, type PageReport } from '../../core/points/page-report.ts'
 import type { Artifact, Inventory } from '../../core/records/schemas.ts'
 import { buildRunName, terminateNamedSessions } from '../../postgres/backup/backup-sessions.ts'
+import { explainConnectionLimit } from '../../postgres/backup/connection-limit.ts'
 import {
   type Client,
   closeSession,
@@ -147,7 +148,7 @@ export async function backUpDatabase(
           continue
         }
         const change = job.signal.aborted ? undefined : asSchemaChange(error)
-        if (!change) throw translateError(error, connection)
+        if (!change) throw explainConnectionLimit(translateError(error, connection))
         if (snapshots >= MAX_SNAPSHOT_ATTEMPTS) throw schemaChangeError(change, connection)
         // Every further session that needs locks gives a migration another chance to interrupt the start.
         if (snapshots >= MAX_SNAPSHOT_ATTEMPTS / 2)

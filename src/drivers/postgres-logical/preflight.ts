@@ -3,6 +3,7 @@ import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
 import { type Client, queryColumn, queryRow, queryValue, withClient } from '../../postgres/connection/client.ts'
 import { checkCollations, checkExtensions } from '../../postgres/backup/collations-and-extensions.ts'
+import { checkConnectionLimits } from '../../postgres/backup/connection-limit.ts'
 import { checkDumpLosses } from '../../postgres/backup/dump-losses.ts'
 import { mergeDumpSettings } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/connection/poolers.ts'
@@ -66,6 +67,8 @@ export async function preflightDatabase({
       selection,
       await checkGrants(client, relations),
       await checkLargeObjects(client, info),
+      // One session has the snapshot, one watches the locks, and one is pg_dump's. An event store has a second dump.
+      await checkConnectionLimits(client, config.events ? 4 : 3),
       await checkExtensions(binDir, needed, info.version, signal),
       await checkDumpLosses(client, tables),
       isBehindPooler(connection) ? await checkPooledDefaults(client, info) : undefined,

@@ -6,6 +6,7 @@ import {
   checkCollations,
   readClusterExtensions,
 } from '../../postgres/backup/collations-and-extensions.ts'
+import { checkConnectionLimits } from '../../postgres/backup/connection-limit.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
 import { checkArchiveHealth, readArchiveHealth } from './archiver-health.ts'
@@ -22,6 +23,8 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
     const server = await describeCluster(client)
     const { versions, checks } = await engine.preflight(job, client, server)
     const extensions = await readClusterExtensions(client, connection, signal)
+    // A barrier has one session for its locks, one for its snapshot, and one for pg_dump.
+    const limits = config.barrier ? await checkConnectionLimits(client, 3) : undefined
     const checksums = server.hasChecksums
       ? 'data checksums are on'
       : 'data checksums are off, so damaged pages are not detected'
@@ -37,6 +40,7 @@ export function preflight(engine: PhysicalEngine, job: Job<PhysicalSourceConfig>
           ? checkArchiveHealth(await readArchiveHealth(client), { ...archiver, rpoSeconds })
           : await checkStreaming(client, connection, signal)),
         ...checks,
+        ...(limits ? [limits] : []),
         adviceCheck('data_checksums', server.hasChecksums, checksums, 'stop the cluster and run pg_checksums --enable'),
         await checkCollations(client),
         ...(await checkClusterExtensions(

@@ -1,5 +1,6 @@
 /** Checks free disk space on a PostgreSQL server. The server runs `df` itself, because it may be on another machine. */
 import { errors } from '../../core/errors.ts'
+import { formatBytes } from '../../core/format.ts'
 import { type Client, queryColumn, queryRow } from '../connection/client.ts'
 import { NO_EVENT_TRIGGERS } from '../connection/session-settings.ts'
 
@@ -11,15 +12,15 @@ interface SpaceRequirement {
 }
 
 /**
- * Checks that the server has space for a second copy of the database plus 10 %, and for `max_wal_size` of WAL.
+ * Checks that the server has space for a second copy of the database plus 10 %, and for the WAL of its load.
  * Relations in other tablespaces count against the disks of those tablespaces.
  *
  * @throws SPACE_SHORT if a disk is too small, or if the role lacks `pg_execute_server_program`.
  */
 export async function requireServerSpace(client: Client, databaseBytes: number): Promise<void> {
-  const { dataDir, wal, canRunDf } = await queryRow<{ dataDir: string; wal: string; canRunDf: boolean }>(
+  const { dataDir, maxWal, canRunDf } = await queryRow<{ dataDir: string; maxWal: string; canRunDf: boolean }>(
     client,
-    `select current_setting('data_directory') as "dataDir", pg_size_bytes(current_setting('max_wal_size')) as wal,
+    `select current_setting('data_directory') as "dataDir", pg_size_bytes(current_setting('max_wal_size')) as "maxWal",
        pg_has_role('pg_execute_server_program', 'usage') as "canRunDf"`,
   )
   if (!canRunDf) {
@@ -28,16 +29,19 @@ export async function requireServerSpace(client: Client, databaseBytes: number):
       next: 'grant pg_execute_server_program to the role of the source, or restore to a new instance',
     })
   }
+
+  // A load logs each page once, and may log it again for hint bits. Checkpoints keep the WAL near `max_wal_size`.
+  const walBytes = Math.min(Number(maxWal), 2 * Math.ceil(databaseBytes))
   const requirements = [
     ...(await listSpaceRequirements(client, databaseBytes)),
-    { folder: '.', name: dataDir, bytes: Number(wal) },
+    { folder: 'pg_wal/', name: `${dataDir}/pg_wal`, bytes: walBytes },
   ]
   for (const onDisk of await groupByDisk(client, requirements)) {
     const need = onDisk.reduce((sum, { bytes }) => sum + bytes, 0)
     const short = onDisk.find(({ free }) => free < need)
     if (!short) continue
     throw errors.spaceShort(
-      `Cannot restore in place: ${short.name} has ${short.free} bytes free, and the second copy of the database needs about ${need}`,
+      `Cannot restore in place: ${short.name} has ${formatBytes(short.free)} free, and the second copy of the database needs about ${formatBytes(need)}`,
       { object: short.name, details: { free: short.free, need } },
     )
   }

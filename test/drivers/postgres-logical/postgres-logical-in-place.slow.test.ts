@@ -135,6 +135,17 @@ describe('the preflight check of a restore in place', () => {
     })
   })
 
+  it('needs no room for more WAL than the load can write', async () => {
+    const setLimit = async (statement: string, expected: string) => {
+      await cluster.query(statement)
+      await cluster.query('select pg_reload_conf()')
+      await expect.poll(() => cluster.query('show max_wal_size')).toEqual([{ max_wal_size: expected }])
+    }
+    await setLimit(`alter system set max_wal_size = '1000TB'`, '1000TB')
+    const checked = live.check(manifest, await live.fingerprint())
+    await checked.finally(() => setLimit('alter system reset max_wal_size', '256MB'))
+  })
+
   it('rejects a backup of selected tables, because the other tables would be lost', async () => {
     const some = structuredClone(manifest)
     Object.assign(some.consistency, { selection: { tables: ['sales.orders'] } })
