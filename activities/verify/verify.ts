@@ -12,6 +12,7 @@ import {
   type VerificationDepth,
 } from '../../src/core/records/schemas.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
+import { describeSkippedChecks } from '../../src/core/points/verification-failures.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import {
@@ -223,7 +224,7 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
       .verify(context, manifest, target, { depth, artifacts, checks: source.verify.checks.map(withDefaultName) })
       .catch(toFailedCheck(context, 'comparison'))
     await ruleOutMissingExtensions(source, manifest, checks, context.signal)
-    const unchecked = checks.filter(({ isSkipped }) => isSkipped).map(({ name, actual }) => `${name}: ${actual}`)
+    const unchecked = describeSkippedChecks(checks)
     const notes = warnings.length + unchecked.length > 0 ? [...warnings.map(formatWarning), ...unchecked] : undefined
     if (job.keep)
       await recordInstance(services, target, {

@@ -75,9 +75,11 @@ interface ExtensionSupport {
    */
   hasDisposableRows?: boolean
   /**
-   * The known loss of the extension in a dump. With `type`, only the values of that type of the extension are affected.
+   * The known loss of the extension in a dump. With `types`, only the values of those types of the extension are affected.
    */
-  dumpLoss?: { type?: string; effect: string }
+  dumpLoss?: { types?: readonly string[]; effect: string }
+  /** True if the text form of the extension's types is known to have their exact values. */
+  hasExactText?: boolean
 }
 
 /** Describes the objects of an extension that a restore in place omits. */
@@ -146,6 +148,28 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
           name, namespace) from ag_graph`,
     },
   },
+  citext: { hasExactText: true },
+  cube: { hasExactText: true },
+  hstore: { hasExactText: true },
+  isn: { hasExactText: true },
+  ltree: { hasExactText: true },
+  mobilitydb: {
+    dumpLoss: {
+      types: [
+        'tfloat',
+        'floatset',
+        'floatspan',
+        'floatspanset',
+        'tbox',
+        'stbox',
+        'npoint',
+        'tnpoint',
+        'nsegment',
+        'npointset',
+      ],
+      effect: 'MobilityDB 1.3 prints at most 15 decimal places, so small values are rounded',
+    },
+  },
   pg_cron: {
     preload: 'pg_cron',
     jobsOff: { 'cron.launch_active_jobs': 'off', 'cron.max_running_jobs': '0' },
@@ -168,7 +192,9 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
           parent_table, split_part(parent_table, '.', 1), split_part(parent_table, '.', 2)) from @extschema@.part_config`,
     },
   },
-  pg_sphere: { dumpLoss: { type: 'sellipse', effect: 'pgSphere 1.5.2 can dump an ellipse into the wrong hemisphere' } },
+  pg_sphere: {
+    dumpLoss: { types: ['sellipse'], effect: 'pgSphere 1.5.2 can dump an ellipse into the wrong hemisphere' },
+  },
   pg_stat_statements: { preload: 'pg_stat_statements' },
   pgaudit: { preload: 'pgaudit' },
   pgfaceting: {
@@ -197,7 +223,7 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
   },
   rdkit: {
     dumpLoss: {
-      type: 'reaction',
+      types: ['reaction'],
       effect: 'a template from reaction_from_smarts loses its query in a dump, and then matches nothing',
     },
   },
@@ -229,7 +255,7 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
     },
   },
   // By default, a value is scaled to a prefix such as `mm`, which changes its last digits.
-  unit: { dumpSettings: { 'unit.output_base_units': 'on' } },
+  unit: { dumpSettings: { 'unit.output_base_units': 'on' }, hasExactText: true },
   vector: {
     // Runs a nearest-neighbour search through each index. The search is approximate, so an empty result is not a
     // failure.

@@ -2,7 +2,7 @@
  * Decides which recovery points count as failed after a verification, and when a later verification clears the failure.
  */
 import { indexPoints } from './point-index.ts'
-import type { PointSummary } from '../records/schemas.ts'
+import type { PointSummary, VerificationCheck } from '../records/schemas.ts'
 import { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './verification-depths.ts'
 import type { VerificationRecord } from '../records/verification-record.ts'
 
@@ -96,3 +96,7 @@ export function omitRepairedFailures(records: readonly VerificationRecord[]): Ve
     (record, at) => !isRepair(record) && (at > lastRepair || record.ok || isRestoreDepth(record.depth)),
   )
 }
+
+/** Returns a note for each check that could not run, like `extension pgq (not checked): …`. */
+export const describeSkippedChecks = (checks: readonly VerificationCheck[]): string[] =>
+  checks.filter(({ isSkipped }) => isSkipped).map(({ name, actual }) => `${name}: ${actual}`)

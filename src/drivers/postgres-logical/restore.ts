@@ -3,6 +3,8 @@ import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { omissionLines } from '../../core/points/omissions.ts'
+import { describeSkippedChecks } from '../../core/points/verification-failures.ts'
+import { probeExtensions } from '../../postgres/verify/extension-checks.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
 import { warnAboutDumpLosses } from '../../postgres/backup/dump-losses.ts'
@@ -134,6 +136,8 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)),
   )
   if (!lacksSetting) notes.push(...setup.notes)
+  const unprobed = await probeExtensions(target.connection, { signal: job.signal, isDump: true, skipsProbes: true })
+  notes.push(...describeSkippedChecks(unprobed))
   return {
     target,
     bytes,

@@ -15,6 +15,7 @@ import { isBehindPooler } from '../../postgres/connection/poolers.ts'
 import { readProgramVersion, readServerVersion } from '../../postgres/programs.ts'
 import { readRecordedSettings } from '../../postgres/server/server-settings.ts'
 import { createLogin, requireLoginAllowed, useOwnLogin } from '../../postgres/privileges/temporary-login.ts'
+import { describeSkippedChecks } from '../../core/points/verification-failures.ts'
 import type { StageResult } from '../../driver-kit/driver.ts'
 import type { RestoreJob } from '../../driver-kit/job.ts'
 import type { LogicalSourceConfig } from './config.ts'
@@ -33,6 +34,7 @@ import { planLoad } from './load/plan-load.ts'
 import { pauseJobs, runCopyScript } from './load/prepare-copy.ts'
 import { isLoss, type LoadProblem } from './load/load-problems.ts'
 import { describeMissingPasswords, loadDatabase, loadRoles } from './load/roles-and-database.ts'
+import { describeMissingRoleRights } from './load/missing-role-rights.ts'
 import { describeValuesAhead } from './load/transaction-ids.ts'
 import { handOver, replaceMissingPolicies } from './load/unprivileged-load.ts'
 import { requireComplete } from './require-complete.ts'
@@ -162,6 +164,10 @@ export async function stageDatabase(
     const checked = await checkAndHandOver({ job, load: { ...load, login }, plan, owner, problems, isCopy, contents })
     warnings.push(...checked.warnings)
     const notes = [...checked.notes, ...plan.notes, ...(await describeMissingPasswords(load, plan.newRoles))]
+
+    // The roles of the source's own server are newer than the backup, and a copy usually has other roles.
+    const comparesExisting = plan.isOtherServer && (!isCopy || job.options.createRoles === true)
+    warnings.push(...toWarnings('privileges', await describeMissingRoleRights(load, prepared, comparesExisting)))
 
     // The remaining settings can no longer break the load. A copy is expected to differ from production in them.
     const differences = await applyDatabaseProperties(load, plan.properties, live)
@@ -352,6 +358,7 @@ async function compareWithBackup({ job, load, plan, problems, contents }: Loaded
   const notes: string[] = []
   const tables = checks.filter(({ id, ok }) => ok && id === 'table').length
   if (job.options.server && job.manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)
+  notes.push(...describeSkippedChecks(probed))
 
   warnings.push(...(await compareDefinitions({ job, load, plan, problems, contents }, entries)))
 

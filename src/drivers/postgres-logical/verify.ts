@@ -122,6 +122,7 @@ export const checkExtensionsWork = ({
 }: Pick<ContentCheck, 'connection' | 'manifest' | 'signal'>) =>
   probeExtensions(connection, {
     signal,
+    isDump: true,
     excludesTables: listUsedSettings(readRecordedSource(manifest).selection).length > 0,
     // An imported dump has no hash of its definitions that would show a missing extension.
     required: manifest.imported ? listRecordedExtensions(manifest).map(({ name }) => name) : [],

@@ -16,6 +16,7 @@ import { findArchiverFailure, switchWalAndAwaitArchive } from './archiver-health
 import { basebackupEngine } from './basebackup/engine.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine } from './engine.ts'
+import { storeExternalConfiguration } from './external-configuration.ts'
 import { createInPlace } from './in-place.ts'
 import { pgbackrestEngine } from './pgbackrest/engine.ts'
 import { preflight } from './preflight.ts'
@@ -51,7 +52,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       const position = await withClient(job.connection, {}, (client) =>
         readTimelinePosition(client, job.connection, job.signal),
       )
-      const output = await engine.backup({ ...job, config: withPrograms, position })
+      const { missingConfigFiles, ...output } = await engine.backup({ ...job, config: withPrograms, position })
       const { warnings, ...history } = await describeHistory(
         engine.openArchive(job, output.consistency.systemId),
         output,
@@ -60,14 +61,18 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       const settings = await withClient(job.connection, {}, (client) =>
         readServerSettings(client, config.verify.checks),
       )
-      const stored = await storeSettings(job, settings)
+      const external = await withClient(job.connection, {}, (client) =>
+        storeExternalConfiguration(job, client, missingConfigFiles),
+      )
+      const stored = [await storeSettings(job, settings), ...external.artifacts]
       return {
         ...output,
-        artifacts: [...output.artifacts, stored],
-        storedBytes: output.storedBytes && output.storedBytes + stored.storedBytes,
+        artifacts: [...output.artifacts, ...stored],
+        storedBytes:
+          output.storedBytes && stored.reduce((sum, { storedBytes }) => sum + storedBytes, output.storedBytes),
         consistency: { ...output.consistency, ...history, preloads: settings.preloads },
         warnings: [...output.warnings, ...warnings],
-        omissions: await listPhysicalOmissions(job.connection, job.signal),
+        omissions: [...(await listPhysicalOmissions(job.connection, job.signal)), ...external.omissions],
       }
     },
     restore: (job) => restore(engine, job),

@@ -34,7 +34,8 @@ export interface PhysicalEngine<C = PhysicalSourceConfig> {
    * programs.
    */
   preflight(job: Job<C>, client: Client, server: ClusterSummary): Promise<Omit<PreflightResult, 'estimateBytes'>>
-  backup(job: PhysicalBackupJob<C>): Promise<BackupOutput>
+  /** `missingConfigFiles` names the standard configuration files that the backup lacks, if the engine can tell. */
+  backup(job: PhysicalBackupJob<C>): Promise<BackupOutput & { missingConfigFiles?: string[] }>
   /**
    * Opens the archive that the server currently writes to, for reading the WAL of the cluster with the given system
    * identifier.

@@ -2,7 +2,9 @@
 import { chmod, copyFile, rename, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
-import { omittedNames } from '../../core/points/omissions.ts'
+import { omissionLines, omittedNames } from '../../core/points/omissions.ts'
+import { describeSkippedChecks } from '../../core/points/verification-failures.ts'
+import { probeClusterExtensions } from '../../postgres/verify/extension-checks.ts'
 import { choosePitrBase, describeTarget, parseRecoveryTarget, toWalTarget } from '../../core/wal/pitr-plan.ts'
 import type { Manifest, Omission } from '../../core/records/schemas.ts'
 import { newestSegment, parseLsn, timelineAt, type WalArchiveListing } from '../../core/wal/lsns.ts'
@@ -30,6 +32,7 @@ import { describeBranch, getLastReplayedSegment, isBranchAt, readBranchPoint } f
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
 import type { PhysicalSourceConfig } from './config.ts'
 import type { InstanceDirs, PhysicalEngine, RestorableBackup, WalArchive } from './engine.ts'
+import { CONFIGURATION } from './external-configuration.ts'
 import { provideForkSegments } from './fork-segments.ts'
 import { installGuard, listGuardPaths } from './install-wal-guard.ts'
 import { listInvalidDatabaseWarnings } from './invalid-databases.ts'
@@ -91,7 +94,14 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
   const warnings = [...toWarnings('settings', ...setup.warnings), ...(await listRestoreWarnings(target.connection))]
   // Asks the instance and not the manifest, because the replay may have created further tables.
   const omissions = await listPhysicalOmissions(target.connection, job.signal)
-  const notes = [...describeEmptyTables(omissions), ...(engine.describeRestore?.(job.manifest) ?? []), ...setup.notes]
+  const unprobed = await probeClusterExtensions(target.connection, { signal: job.signal, skipsProbes: true })
+  const notes = [
+    ...describeEmptyTables(omissions),
+    ...omissionLines(job.manifest.omissions?.filter(({ id }) => id === CONFIGURATION)),
+    ...describeSkippedChecks(unprobed),
+    ...(engine.describeRestore?.(job.manifest) ?? []),
+    ...setup.notes,
+  ]
   return {
     target,
     stoppedAt,
@@ -108,12 +118,11 @@ export const listRestoreWarnings = (connection: string): Promise<Warning[]> =>
     ...(await listInvalidDatabaseWarnings(client)),
   ])
 
-/**
- * Returns a note that names the unlogged tables, which are the only omissions of a physical backup. Empty if there are
- * none.
- */
+/** Returns a note that names the unlogged tables among the omissions of a physical backup. Empty if there are none. */
 export const describeEmptyTables = (omissions: readonly Omission[] = []): string[] =>
-  omissions.map((omission) => `unlogged tables are empty after a physical restore: ${omittedNames(omission)}`)
+  omissions
+    .filter(({ id }) => id === 'unlogged-rows')
+    .map((omission) => `unlogged tables are empty after a physical restore: ${omittedNames(omission)}`)
 
 /**
  * Returns the directory of the PostgreSQL programs for a restored instance.

@@ -58,7 +58,7 @@ export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[
     ...(await checkReplayPosition(job)),
     ...(await checkInvalidDatabases(connection, job.instance.kind === 'new-instance')),
     ...(await checkContents(job, binDir)),
-    ...(await probeClusterExtensions(await toSuperuserConnection(connection), job.signal)),
+    ...(await probeClusterExtensions(await toSuperuserConnection(connection), { signal: job.signal })),
     ...(await runUserChecks(connection, job.checks, job.signal)),
   ]
   // These checks must run last, because pg_amcheck installs an extension and pg_checksums needs a stopped server.

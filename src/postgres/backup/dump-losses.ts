@@ -11,20 +11,23 @@ import { EXTENSIONS } from '../extensions.ts'
 
 const ADVICE = 'add physical backups of this server, with a source of the driver postgres-physical'
 
-/**
- * Lists the table columns that contain the type `$2` of the extension `$1`, also inside an array, domain, range or
- * composite type.
- */
-const COLUMNS_SQL = `with recursive containing (oid) as (
-    select t.oid from pg_type t join pg_depend on (classid, objid, deptype) = (t.tableoid, t.oid, 'e') join pg_extension e on e.oid = refobjid
-      where extname = $1 and typname = $2
-    union select outer_type.oid from containing, lateral (
+const COLUMNS_SQL = `with recursive containing (oid, type, "isBaseType") as (
+    select t.oid, t.typname::text, t.typtype = 'b' from pg_type t join pg_depend on (classid, objid, deptype) = (t.tableoid, t.oid, 'e')
+      join pg_extension e on e.oid = refobjid where extname = $1 and not exists (select from pg_type element where element.typarray = t.oid)
+    union select outer_type.oid, containing.type, containing."isBaseType" from containing, lateral (
       select t.oid from pg_type t where containing.oid in (typelem, typbasetype)
       union all select rngtypid from pg_range where rngsubtype = containing.oid
       union all select reltype from pg_attribute join pg_class c on c.oid = attrelid where atttypid = containing.oid) outer_type
     where outer_type.oid <> 0)
-  select c.oid::int8::float8 as table, format('%s.%I', c.oid::regclass, attname) as name
-  from containing join pg_attribute on atttypid = containing.oid join pg_class c on c.oid = attrelid where relkind = 'r' order by 2`
+  select c.oid::int8::float8 as table, format('%s.%I', c.oid::regclass, attname) as name, containing.type, containing."isBaseType"
+  from containing join pg_attribute on atttypid = containing.oid join pg_class c on c.oid = attrelid where relkind = 'r' order by 2, 3`
+
+/**
+ * Lists the table columns that contain a type of an extension, also inside an array, domain, range or composite type.
+ * `table` is an OID. `isBaseType` is true if the type has its own output function.
+ */
+export const listExtensionColumns = (client: Client, extension: string) =>
+  queryRows<{ table: number; name: string; type: string; isBaseType: boolean }>(client, COLUMNS_SQL, extension)
 
 /**
  * Returns one sentence for each known loss in the session's database.
@@ -42,17 +45,19 @@ async function describeDumpLosses(
     'select extname::text from pg_extension where extname = any($1) order by 1',
     known,
   )) {
-    const { type, effect } = EXTENSIONS[name]?.dumpLoss ?? {}
-    if (type === undefined) {
+    const { types, effect } = EXTENSIONS[name]?.dumpLoss ?? {}
+    if (types === undefined) {
       losses.push(`a dump does not preserve the extension ${name}: ${effect}`)
       continue
     }
 
-    const columns: string[] = []
-    for (const column of await queryRows<{ table: number; name: string }>(client, COLUMNS_SQL, name, type))
-      if (await isDumped(column.table)) columns.push(column.name)
-    if (columns.length > 0)
-      losses.push(`a dump may change values of the type ${type} of ${name}, in ${formatShortList(columns)}: ${effect}`)
+    const columns = await listExtensionColumns(client, name)
+    for (const type of types) {
+      const names: string[] = []
+      for (const column of columns) if (column.type === type && (await isDumped(column.table))) names.push(column.name)
+      if (names.length > 0)
+        losses.push(`a dump may change values of the type ${type} of ${name}, in ${formatShortList(names)}: ${effect}`)
+    }
   }
   return losses
 }

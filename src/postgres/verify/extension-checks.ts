@@ -12,6 +12,7 @@ import {
   listInstalledExtensions,
   withExtensionSchema,
 } from '../extensions.ts'
+import { listExtensionColumns } from '../backup/dump-losses.ts'
 import { describeCheckError } from './verification-checks.ts'
 import { formatFirstNames } from '../../core/format.ts'
 
@@ -23,6 +24,10 @@ interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
   excludesTables?: boolean
   /** The extensions that must exist. */
   required?: readonly string[]
+  /** True if the database was loaded from a dump, which has only the text form of each value. */
+  isDump?: boolean
+  /** If true, no probe runs, and only the extensions that have none are returned. */
+  skipsProbes?: boolean
 }
 
 const EXPECTED = 'usable'
@@ -30,8 +35,8 @@ const MAX_NAMES_LISTED = 5
 const UNDEFINED_TABLE = '42P01'
 
 /**
- * Runs the probe of each extension in a read-only transaction, and returns its check. An extension that has tables or
- * sequences but no probe gets a passed check with `isSkipped`.
+ * Runs the probe of each extension in a read-only transaction, and returns its check. An extension without a probe that
+ * has tables or sequences, or whose data types are not known to survive a dump, gets a passed check with `isSkipped`.
  *
  * @param connection - A connection to a restored database, which may be in recovery. Its role must be able to read all
  *   tables.
@@ -59,10 +64,14 @@ export function probeExtensions(connection: string, options: ProbeOptions): Prom
       const notChecked = (actual: string) =>
         checks.push({ ...check, name: `${name} (not checked)`, ok: true, actual, isSkipped: true })
       if (!probe) {
-        if (state.length > 0)
-          notChecked(`Holdfast has no probe for this extension, which keeps state in ${listNames(state)}`)
-        continue
+        const types = options.isDump ? await listUnknownTypes(client, extension) : []
+        const reasons = [
+          state.length > 0 && `Holdfast has no probe for this extension, which keeps state in ${listNames(state)}`,
+          types.length > 0 && `it is unknown whether a dump has the exact values of its types ${listNames(types)}`,
+        ].filter((reason) => reason !== false)
+        if (reasons.length > 0) notChecked(reasons.join('; '))
       }
+      if (!probe || options.skipsProbes) continue
       const { used, failed, excluded } = await runProbe(client, extension, probe, options)
       const usage = used.length > 0 ? `used ${listNames(used)}` : 'no object uses it'
       const actual = failed.length > 0 ? listNames(failed) : usage
@@ -74,15 +83,18 @@ export function probeExtensions(connection: string, options: ProbeOptions): Prom
 }
 
 /** Like `probeExtensions`, for every database of a restored cluster that accepts connections. */
-export async function probeClusterExtensions(connection: string, signal: AbortSignal): Promise<VerificationCheck[]> {
+export async function probeClusterExtensions(
+  connection: string,
+  options: Pick<ProbeOptions, 'signal' | 'skipsProbes'>,
+): Promise<VerificationCheck[]> {
   const checks: VerificationCheck[] = []
   // A connection limit of -2 marks a database whose DROP was interrupted.
   const sql = 'select datname::text from pg_database where datallowconn and datconnlimit <> -2 order by 1'
   for (const database of await queryColumn(connection, sql))
     try {
-      checks.push(...(await probeExtensions(connection, { database, signal })))
+      checks.push(...(await probeExtensions(connection, { ...options, database })))
     } catch (error) {
-      signal.throwIfAborted()
+      options.signal?.throwIfAborted()
       checks.push({
         id: 'database-extensions',
         object: database,
@@ -93,6 +105,16 @@ export async function probeClusterExtensions(connection: string, signal: AbortSi
       })
     }
   return checks
+}
+
+/**
+ * Lists the extension's types that have their own output function and that a table uses. The comparison of rows sees
+ * only that output, so it cannot notice if the output is rounded.
+ */
+async function listUnknownTypes(client: Client, { name, hasExactText }: InstalledExtension): Promise<string[]> {
+  if (hasExactText) return []
+  const columns = await listExtensionColumns(client, name)
+  return [...new Set(columns.filter(({ isBaseType }) => isBaseType).map(({ type }) => type))].sort()
 }
 
 function listNames(names: readonly string[]): string {

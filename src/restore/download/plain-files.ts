@@ -11,6 +11,7 @@ import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import type { Progress } from '../../core/progress.ts'
 import { listOwnerCheckCommands } from '../../drivers/files/owners.ts'
 import { createArchiveFile, findSplitArchive, readContents } from '../../drivers/postgres-logical/dump/split-archive.ts'
+import { CONFIGURATION } from '../../drivers/postgres-physical/external-configuration.ts'
 import { prepareSqlScript, type SqlScript } from './sql-script.ts'
 import { getFormat } from '../../drivers/registry.ts'
 
@@ -172,9 +173,15 @@ function listExtensionCommands(manifest: Pick<Manifest, 'versions'>, database: s
   }
 }
 
-/** Returns a comment for each extension that needs a preloaded library or the source's version on the new server. */
+/**
+ * Returns a comment for each extension that needs a preloaded library or the source's version on the new server, or
+ * that is known to lose something in a dump.
+ */
 const listExtensionRequirements = (manifest: Manifest): string[] =>
-  listRecordedExtensions(manifest).flatMap(({ name, version, preload, needsSameVersion }) => [
+  listRecordedExtensions(manifest).flatMap(({ name, version, preload, needsSameVersion, dumpLoss }) => [
+    ...(dumpLoss
+      ? [`# A dump may not preserve ${dumpLoss.types?.join(', ') ?? 'the objects'} of ${name}: ${dumpLoss.effect}`]
+      : []),
     ...(preload ? [`# The new server needs ${preload} in shared_preload_libraries`] : []),
     ...(needsSameVersion
       ? [`# The new server's default version of ${name} must be that of the source: ${version}`]
@@ -226,6 +233,27 @@ export const listManualSteps = (manifest: Manifest, into: string, script?: SqlSc
     `# The decrypted files are in ${quoteShellArg(into)}. How to load them: docs/drivers/${manifest.driver}.md, "${MANUAL_RESTORE_HEADING}"`,
   ]
 
+/**
+ * The commands that let the server in the folder `cluster` start with its own files. The limits come from the control
+ * file, because a recovery needs those of the source.
+ */
+const CONFIGURE_COPY_STEPS = [
+  '# If the configuration was outside the data directory, as on Debian, create a minimal one',
+  String.raw`[ -e cluster/postgresql.conf ] || LC_ALL=C pg_controldata cluster | sed -nE 's/_xact/_transaction/; s/^(max_[a-z_]+) setting: */\1 = /p' > cluster/postgresql.conf`,
+  "[ -e cluster/pg_hba.conf ] || echo 'local all all peer' > cluster/pg_hba.conf",
+  'touch cluster/pg_ident.conf',
+  "# Disable the settings that name the source's own files and data directory",
+  String.raw`sed -i -E "s,^\s*(data_directory|hba_file|ident_file|external_pid_file|include[a-z_]*[ =]+'(/|\.\./)),#&,I" cluster/postgresql.conf cluster/postgresql.auto.conf`,
+]
+
+/** Returns a comment on the source's configuration files, if the recovery point has any in the folder `into`. */
+export const describeStoredConfiguration = ({ artifacts }: Pick<Manifest, 'artifacts'>, into: string): string[] =>
+  artifacts.some(({ role }) => role === CONFIGURATION)
+    ? [
+        `# The source's configuration is in ${quoteShellArg(join(into, CONFIGURATION))}. Take settings and access rules from there, but never start a copy with these files: they name the source's data directory`,
+      ]
+    : []
+
 function listBaseBackupSteps({ artifacts, versions }: Manifest, into: string): string[] {
   const archives = artifacts.filter(({ role }) => role === 'files').map(({ part }) => quoteShellArg(part))
   const folders = archives.map((_, index) => (archives.length === 1 ? 'cluster' : `backup-${index}`))
@@ -238,6 +266,8 @@ function listBaseBackupSteps({ artifacts, versions }: Manifest, into: string): s
     ...(archives.length > 1
       ? ['# An incremental backup may have stale visibility maps', "find cluster -name '*_vm' -delete"]
       : []),
+    ...CONFIGURE_COPY_STEPS,
+    ...describeStoredConfiguration({ artifacts }, into),
     '# The folder cluster is the data directory as of this backup, without later writes. Check its settings, and start it with archive_mode = off',
   ]
 }

@@ -10,7 +10,10 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { hasTable } from '../../drivers/postgres-logical/require-complete.ts'
-import { formatMissingPassword } from '../../drivers/postgres-logical/load/roles-and-database.ts'
+import {
+  describeMissingPasswords,
+  formatMissingPassword,
+} from '../../drivers/postgres-logical/load/roles-and-database.ts'
 import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import {
@@ -20,7 +23,7 @@ import {
   selectServer,
   withDatabase,
 } from '../../postgres/connection/client.ts'
-import { formatAddress } from '../../postgres/privileges/login-rights.ts'
+import { formatAddress, readLoginRights } from '../../postgres/privileges/login-rights.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
 import type { OfflineRepositories } from '../offline/repositories.ts'
 import { restoreDirectly, restoreFromAnyCopy, type chooseOfflinePoint } from '../offline/restore.ts'
@@ -191,18 +194,23 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
 
   const acceptDifferences = job.acceptDifferences?.filter((table) => hasTable(manifest, table))
   const request = { source, connection, server, confirm: existing.fingerprint, skipUnrestorable, acceptDifferences }
-  const { restored, logins } = await withCreatedRoles(
+  const { restored, logins, passwordNotes } = await withCreatedRoles(
     { folder: dirname(job.recovered.file), connection, wanted: roles },
     async (existingRoles) => ({
       restored: await restoreDirectly(point, createServerSteps({ ...request, roles: job.roles })),
       logins: await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts }),
+      // The restore knows only the roles that it has created itself, and not those of an earlier attempt.
+      passwordNotes: await describeMissingPasswords(
+        point,
+        (await readLoginRights(connection)).roles.filter((role) => !existingRoles.includes(role)),
+      ),
     }),
   )
 
   // A role that gets its password from the configuration needs no advice about a missing one.
   const obsolete = logins.rolesWithPassword.map(formatMissingPassword)
   const notes = [
-    ...[...restored.notes, ...restored.next].filter((note) => !obsolete.includes(note)),
+    ...[...new Set([...restored.notes, ...passwordNotes]), ...restored.next].filter((note) => !obsolete.includes(note)),
     ...logins.rolesWithPassword.map(
       (role) => `the role ${role} got the password that Holdfast's configuration has for it`,
     ),

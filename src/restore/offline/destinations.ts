@@ -15,6 +15,7 @@ import { formatCondition } from '../../driver-kit/confirm-in-place.ts'
 import type { DriverRestoreOptions, ReplayStopTarget } from '../../driver-kit/job.ts'
 import { logicalSource } from '../../drivers/postgres-logical/config.ts'
 import { driver as logicalDriver } from '../../drivers/postgres-logical/driver.ts'
+import { warnAboutMissingConfiguration } from '../../drivers/postgres-physical/external-configuration.ts'
 import { openSource, type Source } from '../../drivers/source.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
 import { restoreCluster, type OfflinePoint } from './pgbackrest-cluster.ts'
@@ -179,6 +180,10 @@ async function unpackPoint(point: OpenedPoint, request: UnpackRequest): Promise<
     : restoreFiles(manifest, artifacts, options))
   return {
     ...written,
-    warnings: attributeWarnings('from the backup', [...manifest.warnings, ...omissionWarnings(manifest.omissions)]),
+    warnings: attributeWarnings('from the backup', [
+      ...manifest.warnings,
+      ...omissionWarnings(manifest.omissions),
+      ...warnAboutMissingConfiguration(manifest),
+    ]),
   }
 }

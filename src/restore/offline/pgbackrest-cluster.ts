@@ -5,6 +5,9 @@
 import { appendFile, mkdir, readFile, writeFile, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
+import { HoldfastError } from '../../core/errors.ts'
+import { CONFIGURATION } from '../../drivers/postgres-physical/external-configuration.ts'
+import { describeStoredConfiguration, type OfflineTarget, restoreFiles } from '../download/plain-files.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { EngineBackupReference, Manifest } from '../../core/records/schemas.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -107,7 +110,23 @@ export async function restoreCluster(
   }
   await writeAutoConf(dataDir, settings)
   await linkShortPath(into)
-  return { files: [dataDir, pgbackrestConfig], next: await listStartCommands(dataDir, into, target !== undefined) }
+  const next = [
+    ...(await downloadConfiguration(point, options)),
+    ...(await listStartCommands(dataDir, into, target !== undefined)),
+  ]
+  return { files: [dataDir, pgbackrestConfig], next }
+}
+
+/** Downloads the source's configuration files for reference, and returns a comment on them. The cluster needs none. */
+async function downloadConfiguration({ manifest, artifacts }: OfflinePoint, target: OfflineTarget): Promise<string[]> {
+  const stored = { ...manifest, artifacts: manifest.artifacts.filter(({ role }) => role === CONFIGURATION) }
+  try {
+    await restoreFiles(stored, artifacts, target)
+    return describeStoredConfiguration(stored, target.into)
+  } catch (error) {
+    if (!(error instanceof HoldfastError) || error.code === 'CANCELLED') throw error
+    return [`# The source's configuration files cannot be read: ${error.message}`]
+  }
 }
 
 /** Prepares a restored data directory for replay up to a target, and returns the `recovery_target*` settings. */
@@ -186,9 +205,9 @@ export async function listStartCommands(dataDir: string, into: string, hasTarget
 
 const DEFAULT_CONFIG_FILES = {
   'postgresql.conf':
-    '# Holdfast did not back up the configuration of the source. The required settings are in postgresql.auto.conf\n',
+    '# The data directory of the source had no postgresql.conf. The required settings are in postgresql.auto.conf\n',
   'pg_hba.conf':
-    '# Holdfast did not back up the rules of the source. Only local users can reach this instance\nlocal all all trust\n',
+    '# The data directory of the source had no pg_hba.conf. Only local users can reach this instance\nlocal all all trust\n',
   'pg_ident.conf': '',
 }
 

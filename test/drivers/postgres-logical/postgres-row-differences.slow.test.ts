@@ -138,9 +138,13 @@ describe('a value that changes in a load', () => {
 })
 
 describe.skipIf(!lookUpProgram('postgres-18'))('extensions that lose something in a dump', () => {
-  // Stand-ins for RDKit and pgfaceting, which the toolbox does not have. Holdfast reads only their names from the
+  // Stand-ins for RDKit, MobilityDB and pgfaceting, which the toolbox does not have. Holdfast reads only their names from the
   // catalog.
-  const SCRIPTS = { rdkit: 'create domain reaction as text; create domain mol as text', pgfaceting: 'select 1' }
+  const SCRIPTS = {
+    rdkit: 'create domain reaction as text; create domain mol as text',
+    pgfaceting: 'select 1',
+    mobilitydb: 'create domain tfloat as text; create domain tint as text',
+  }
 
   it('are named by the preflight and by the restore, with the advice to add physical backups', async () => {
     const share = join(root, 'share')
@@ -157,7 +161,8 @@ describe.skipIf(!lookUpProgram('postgres-18'))('extensions that lose something i
     onTestFinished(() => server.destroy())
     await server.query(
       `create extension rdkit; create extension pgfaceting; create type step as (r reaction);
-       create table templates (r reaction, steps step[], m mol); insert into templates values ('a')`,
+       create table templates (r reaction, steps step[], m mol); insert into templates values ('a');
+       create extension mobilitydb; create table trips (speed tfloat, gear tint); insert into trips values ('a')`,
       'lab',
     )
     const driver = driverOn(server, 'lab')
@@ -173,6 +178,7 @@ describe.skipIf(!lookUpProgram('postgres-18'))('extensions that lose something i
     expect(
       warningsOf(await restoreCopy(server, await takePoint(driver, repository, nextRequest()), 'lab_copy')),
     ).toEqual([
+      expect.stringMatching(/tfloat of mobilitydb, in public\.trips\.speed:.*add physical backups/),
       expect.stringMatching(/extension pgfaceting.*add physical backups/),
       expect.stringMatching(/public\.templates\.r.*add physical backups/),
     ])

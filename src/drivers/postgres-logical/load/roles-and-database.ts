@@ -123,6 +123,18 @@ export async function readMemberships(
   })
 }
 
+const PARAMETER_GRANT = sqlPattern(/^GRANT ([A-Z, ]+) ON PARAMETER (<name>) TO (<name>)/)
+
+/** Returns the privileges on server parameters that the roles of the source had. PUBLIC is the role `public`. */
+export async function readParameterGrants(job: Pick<LoadJob, 'manifest' | 'artifacts'>) {
+  return (await readGlobals(job)).flatMap((statement) => {
+    const [, privileges, parameter = '', role = ''] = PARAMETER_GRANT.exec(statement) ?? []
+    const listed = privileges === 'ALL' ? ['SET', 'ALTER SYSTEM'] : (privileges?.split(/, ?/) ?? [])
+    const grantee = role === 'PUBLIC' ? 'public' : unquoteIdentifier(role)
+    return listed.map((privilege) => ({ role: grantee, parameter: unquoteIdentifier(parameter), privilege }))
+  })
+}
+
 const VALID_UNTIL = sqlPattern(/ VALID UNTIL (<string>);$/)
 
 /** Returns the attributes of the source's roles by name. Empty if the backup lacks them. */
@@ -143,7 +155,10 @@ export async function readRoleAttributes(
 }
 
 /** Returns a note about each of the new roles `names` that may log in, but whose password the backup does not have. */
-export async function describeMissingPasswords(load: LoadJob, names: readonly string[]): Promise<string[]> {
+export async function describeMissingPasswords(
+  load: Pick<LoadJob, 'manifest' | 'artifacts'>,
+  names: readonly string[],
+): Promise<string[]> {
   if (names.length === 0) return []
   const roles = (await readGlobals(load)).flatMap((statement) => {
     const [, , role = '', attributes = ''] = ROLE_ATTRIBUTES.exec(statement) ?? []
@@ -420,10 +435,15 @@ async function restoreGlobals(load: LoadJob, chosen?: NewRoles & { existing: str
     GRANTED_BY.test(statement) ? 'toRetry' : 'final',
   )
   const retried = await runAll(toRetry.map(({ statement }) => statement.replace(GRANTED_BY, ';')))
-  return [...final, ...retried].map(
-    ({ statement, error }) =>
-      `${(MEMBERSHIP_STATEMENT.exec(statement) ?? sqlPattern(/^(?:\S+ ){2}<name>/).exec(statement))?.[0] ?? 'a statement about roles'} failed: ${error.message}`,
-  )
+
+  // A restore to a server reads the parameter privileges back, and then names the missing ones.
+  const isReadBack = (statement: string) => chosen && chosen.marker === undefined && PARAMETER_GRANT.test(statement)
+  return [...final, ...retried]
+    .filter(({ statement }) => !isReadBack(statement))
+    .map(
+      ({ statement, error }) =>
+        `${(MEMBERSHIP_STATEMENT.exec(statement) ?? sqlPattern(/^(?:\S+ ){2}<name>/).exec(statement))?.[0] ?? 'a statement about roles'} failed: ${error.message}`,
+    )
 }
 
 /**

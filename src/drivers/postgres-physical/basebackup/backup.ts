@@ -22,7 +22,9 @@ import { openPushedArchive } from './wal-archive.ts'
 
 const SCRATCH_PREFIX = 'holdfast-basebackup-'
 
-export async function backup(job: Omit<BasebackupJob, 'dir'>): Promise<BackupOutput> {
+type BasebackupOutput = BackupOutput & { missingConfigFiles: string[] }
+
+export async function backup(job: Omit<BasebackupJob, 'dir'>): Promise<BasebackupOutput> {
   const root = job.config.scratchDir ?? tmpdir()
   await removeAbandonedDirs(root, SCRATCH_PREFIX)
   // All attempts use the same directory, so a retry removes the leftovers of a killed attempt. Another installation
@@ -40,7 +42,7 @@ export async function backup(job: Omit<BasebackupJob, 'dir'>): Promise<BackupOut
   }
 }
 
-async function takeBackup(job: BasebackupJob): Promise<BackupOutput> {
+async function takeBackup(job: BasebackupJob): Promise<BasebackupOutput> {
   const { connection, request } = job
   const { systemId, segmentBytes, bytes, superuser } = await describeCluster(connection)
   const archive = openPushedArchive(job, systemId)
@@ -74,6 +76,7 @@ async function takeBackup(job: BasebackupJob): Promise<BackupOutput> {
     sizeBytes: Math.max(bytes, taken.summary.bytes),
     storedBytes: added.reduce((sum, { storedBytes }) => sum + storedBytes, 0),
     fileCount: taken.summary.files,
+    missingConfigFiles: taken.summary.missingConfigFiles,
     warnings: [...taken.warnings, ...mark.warnings],
   }
 }

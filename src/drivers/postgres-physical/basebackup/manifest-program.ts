@@ -9,6 +9,7 @@ import { errors, messageOf } from '../../../core/errors.ts'
 import { readTar } from '../../../driver-kit/tar-reader.ts'
 
 const CHUNK_BYTES = 256 * 1024
+const CONFIG_FILES = ['postgresql.conf', 'pg_hba.conf']
 
 export interface BackupManifestSummary {
   files: number
@@ -17,10 +18,12 @@ export interface BackupManifestSummary {
   timeline: number
   lsnStart: string
   lsnStop: string
+  /** The standard configuration files that are not in the backup. */
+  missingConfigFiles: string[]
 }
 
 interface PgBackupManifest {
-  Files: { Size: number }[]
+  Files: { Path?: string; Size: number }[]
   'WAL-Ranges': { Timeline: number; 'Start-LSN': string; 'End-LSN': string }[]
 }
 
@@ -31,7 +34,15 @@ function summarize({ Files: files, 'WAL-Ranges': ranges }: PgBackupManifest): Ba
   const first = ranges.at(-1)
   if (!last || !first) throw errors.integrity('the backup manifest names no WAL', { object: 'WAL-Ranges' })
   const bytes = files.reduce((sum, { Size: size }) => sum + size, 0)
-  return { files: files.length, bytes, timeline: last.Timeline, lsnStart: first['Start-LSN'], lsnStop: last['End-LSN'] }
+  const missingConfigFiles = CONFIG_FILES.filter((name) => !files.some(({ Path: path }) => path === name))
+  return {
+    files: files.length,
+    bytes,
+    timeline: last.Timeline,
+    lsnStart: first['Start-LSN'],
+    lsnStop: last['End-LSN'],
+    missingConfigFiles,
+  }
 }
 
 let hasInputEnded = false
