@@ -19,8 +19,11 @@ import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { groupCounters } from '../../src/core/points/table-activity.ts'
 import { watchWrites } from '../../src/core/retention/table-changes.ts'
 import { isRegularBackup } from '../../src/core/points/ids.ts'
+import { omitWorkTables } from '../../src/postgres/backup/work-objects.ts'
 
-type NewBackup = MeasuredPoint & Pick<Manifest, 'source' | 'content'> & Pick<Manifest['consistency'], 'counters'>
+type NewBackup = MeasuredPoint &
+  Pick<Manifest, 'source' | 'content' | 'versions'> &
+  Pick<Manifest['consistency'], 'counters'>
 
 /**
  * Returns the fields of a new manifest that record a loss of data. Reads the previous manifest, and two more if
@@ -35,22 +38,24 @@ export async function checkSize(
   points: readonly PointSummary[],
   threshold: number | undefined,
 ): Promise<Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo' | 'tableWatch'>> {
-  const { source, id, kind, createdAt, content } = backup
+  const { source, id, kind, createdAt, versions } = backup
+  const content = backup.content && omitWorkTables(backup.content, { versions })
   const readCounts = async (pointId: string | undefined) => {
     if (pointId === undefined) return undefined
     // The status reports a damaged manifest. It must not prevent new backups.
     const manifest = await catalog
       .findManifest(source, pointId)
       .catch(ignoreErrorCodes('INTEGRITY', 'SIGNATURE_INVALID', 'UPGRADE_REQUIRED'))
-    return (
-      manifest?.content && {
-        id: pointId,
-        at: manifest.createdAt,
-        rows: countRootRows(manifest.content),
-        counters: groupCounters(manifest.content, manifest.consistency.counters),
-        watch: manifest.tableWatch,
-      }
-    )
+    if (!manifest?.content) return undefined
+    const counted = omitWorkTables(manifest.content, manifest)
+    return {
+      id: pointId,
+      at: manifest.createdAt,
+      rows: countRootRows(counted),
+      counters: groupCounters(counted, manifest.consistency.counters),
+      watch: manifest.tableWatch,
+      hasWorkTables: Object.keys(counted.tables).length < Object.keys(manifest.content.tables).length,
+    }
   }
   const earlier = listComparableBackups(backup, points).filter(({ counts }) => counts?.['rows'] !== undefined)
   const previous =
@@ -71,9 +76,19 @@ export async function checkSize(
 
   // Whether a queue explains a new shrink of the whole source depends on the backup that the source was compared with.
   const tables: TableFindings = { rows, shrinks: tableWatch.shrinks }
-  const checked = checkShrink(backup, points, threshold, tables)
-  const isNew = checked.shrink?.id === id && checked.shrink.table === undefined
-  const reference = isNew ? await readCounts(checked.shrink?.heldId) : undefined
+  const compare = async (others: readonly PointSummary[]) => {
+    const checked = checkShrink(backup, others, threshold, tables)
+    const isNew = checked.shrink?.id === id && checked.shrink.table === undefined
+    const reference = isNew ? await readCounts(checked.shrink?.heldId) : undefined
+
+    // The bytes of a backup's work tables are unknown, so only its rows can show a loss.
+    const inflated = others.find(
+      (point) => reference?.hasWorkTables && point.id === reference.id && point.sizeBytes > 0,
+    )
+    if (!inflated || checked.shrink?.unit !== 'bytes') return { checked, reference }
+    return compare(others.map((point) => (point === inflated ? { ...point, sizeBytes: 0 } : point)))
+  }
+  const { checked, reference } = await compare(points)
   const isRoutine = reference && isRoutineDecline(reference.rows, rows, tableWatch, threshold)
   return { ...(isRoutine ? checkShrink(backup, points, undefined, tables) : checked), tableWatch }
 }

@@ -25,6 +25,7 @@ import { recordPageViolation } from '../verify/record-result.ts'
 import { describeFork } from '../../src/core/points/forked-history.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { adviseOnTableChange, listTableChanges } from '../../src/core/retention/table-changes.ts'
+import { omitWorkTables } from '../../src/postgres/backup/work-objects.ts'
 
 /**
  * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and
@@ -98,9 +99,14 @@ export function createPublishActivities(services: Services) {
       const counts = countItems(staged)
       // An imported backup says nothing about the current size of the source.
       const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
-      const { reference, startedAt: createdAt, sizeBytes, content } = staged
+      const { reference, startedAt: createdAt, sizeBytes, content, versions } = staged
       const measured = { source, id, kind, driver, label: reference?.label, createdAt, sizeBytes, counts, content }
-      const guard = await checkSize(catalog, { ...measured, counters: staged.consistency.counters }, points, threshold)
+      const guard = await checkSize(
+        catalog,
+        { ...measured, versions, counters: staged.consistency.counters },
+        points,
+        threshold,
+      )
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
       const parents = staged.delta?.parents ?? [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
       // The locks were first extended when the base was selected.
@@ -201,10 +207,11 @@ export const countStoredBytes = (id: string, { storedBytes, artifacts, chunkInde
 
 /**
  * Returns the item counts of a backup by unit, as reported by the driver. Adds the total number of rows if the backup
- * has table statistics.
+ * has table statistics, without the work tables of tools.
  */
-function countItems({ counts, content }: StagedBackup): Record<string, number> {
-  const rows = content && Object.values(content.tables).reduce((sum, table) => sum + table.rows, 0)
+function countItems({ counts, content, versions }: StagedBackup): Record<string, number> {
+  const rows =
+    content && Object.values(omitWorkTables(content, { versions }).tables).reduce((sum, table) => sum + table.rows, 0)
   return Object.fromEntries(
     Object.entries({ rows, ...counts }).flatMap(([unit, count]) =>
       count !== undefined && Number.isFinite(count) ? [[unit, count]] : [],

@@ -63,6 +63,7 @@ const QUICKSTART_DEBIAN = {
  */
 const ENGINES_DEBIAN = {
   [`${POSTGRES_PACKAGE}-cron`]: ['pg_cron.so'],
+  [`${POSTGRES_PACKAGE}-repack`]: ['pg_repack.so'],
   // Lets a role without superuser rights create chosen extensions, as some providers do.
   [`${POSTGRES_PACKAGE}-pgextwlist`]: ['pgextwlist.so'],
   'redis-server': ['redis-server'],
@@ -210,6 +211,7 @@ export const ENGINES: readonly ToolboxProgram[] = [
 
 const SLOW_SUITE_PACKAGES = [
   `${POSTGRES_PACKAGE}-cron`,
+  `${POSTGRES_PACKAGE}-repack`,
   'gnupg',
   'tcsh',
   'fish',

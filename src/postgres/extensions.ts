@@ -64,6 +64,7 @@ interface ExtensionSupport {
   /** Set if the extension cannot be created in the staging database of a restore in place, which then omits it. */
   omittedInPlace?: InPlaceOmission
   probe?: ExtensionProbe
+  workObjects?: WorkObjects
   /**
    * Query for the relations that the extension's configuration tables refer to, as `oid` and `parent`. A dump with the
    * extension always has their definitions. Their rows are selected and excluded with the relation `parent`, which may
@@ -87,6 +88,17 @@ interface InPlaceOmission {
   objects: RegExp
   /** The table with the user's configuration, which can be copied back afterwards. */
   table: string
+}
+
+/** Describes the temporary objects of an extension's tool. They are not members of the extension, so a dump has them. */
+interface WorkObjects {
+  schema: string
+  /** Matches the names of the tables, sequences, types and indexes in `schema`. Also used as a PostgreSQL pattern. */
+  names: RegExp
+  /** The qualified function of the trigger that the tool adds to a user's table. */
+  triggerFunction: string
+  /** Matches the name of a temporary copy of a user's index, and captures the OID of the original. */
+  indexCopy: RegExp
 }
 
 /** Read-only queries that use an extension on the restored data. */
@@ -166,6 +178,16 @@ export const EXTENSIONS: Readonly<Record<string, ExtensionSupport>> = {
       queries: `select format('partition set %s', parent_table), format(
           'select count(*) from @extschema@.show_partitions(%L) where not exists (select from only %I.%I where false)',
           parent_table, split_part(parent_table, '.', 1), split_part(parent_table, '.', 2)) from @extschema@.part_config`,
+    },
+  },
+  // The trigger finds its log by the OID of the table, which a restore changes, and then rejects every write. See
+  // `repack_trigger` and `repack_drop` in https://github.com/reorg/pg_repack/blob/master/lib/repack.c
+  pg_repack: {
+    workObjects: {
+      schema: 'repack',
+      names: /^(?:log|table|pk|index)_[0-9]+(?:_id_seq|_pkey)?$/,
+      triggerFunction: 'repack.repack_trigger',
+      indexCopy: /^index_(\d+)$/,
     },
   },
   pg_sphere: { dumpLoss: { type: 'sellipse', effect: 'pgSphere 1.5.2 can dump an ellipse into the wrong hemisphere' } },

@@ -28,6 +28,7 @@ import {
   type TableRange,
 } from '../drivers/postgres-logical/dump/stored-rows.ts'
 import { CHANGES, type TargetTable, beginRowTransaction, isRejected, readReplacedRows } from './standby-tables.ts'
+import { omitWorkTables } from '../postgres/backup/work-objects.ts'
 
 /** The numbers of rows that were changed. An updated row counts in both. */
 export interface AppliedRows {
@@ -84,7 +85,9 @@ async function findDifferences(
   { point, details }: Standby,
 ): Promise<Map<string, TableDifference>> {
   const { job, load, plan } = opened
-  const [before = {}, after = {}] = [point, job].map(({ manifest }) => manifest.content?.tables)
+  const [before = {}, after = {}] = [point, job].map(
+    ({ manifest }) => manifest.content && omitWorkTables(manifest.content, manifest).tables,
+  )
   const differences = new Map<string, TableDifference>()
   const isExplained = (table: string) => explainsChange(before[table], after[table], differences.get(table))
   let unexplained = new Set(

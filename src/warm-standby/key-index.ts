@@ -22,6 +22,7 @@ import { encodeRowKeys, selectRowKeys } from './row-keys.ts'
 import type { StandbyLoad } from './standby-load.ts'
 import { KEY_INDEX, asAdmin } from './standby-record.ts'
 import { findKeyPositions, groupSmallChanges, lookUpRows } from './standby-tables.ts'
+import { createWorkTableTest } from '../postgres/backup/work-objects.ts'
 
 /** Smaller objects and tables are cheap to read, and are not indexed. */
 const MIN_INDEXED_BYTES = 1024 ** 2
@@ -75,7 +76,8 @@ export async function updateKeyIndex(opened: StandbyLoad, artifacts: ArtifactSou
 
     onProgress({ phase: 'index the keys' })
     const dump = await openStoredRows({ manifest, artifacts }, opened.plan.entries)
-    const large = dump.blocks.filter(({ start, end }) => end - start >= MIN_INDEXED_BYTES)
+    const isWorkTable = createWorkTableTest(manifest)
+    const large = dump.blocks.filter(({ table, start, end }) => end - start >= MIN_INDEXED_BYTES && !isWorkTable(table))
     const positions = await findKeyPositions(opened, new Set(large.map(({ table }) => table)))
     const keyed = large.filter(({ table }) => positions.has(table))
     const ranges = Map.groupBy(await locateRanges(dump, keyed), ({ key }) => key)

@@ -66,6 +66,7 @@ import {
   withStandbyLock,
 } from './standby-server.ts'
 import { unquoteIdentifier } from '../core/sql-lexer.ts'
+import { withoutLoginTriggers } from '../postgres/instance/login-triggers.ts'
 
 /** A standby that has all its objects and owners, and is still closed. Small enough for a workflow's history. */
 export interface CompletedStandby {
@@ -373,7 +374,7 @@ export async function finishPromotion(
     await dropLogin(context.connection, formatLoginName(formatStandbyName(context.source)))
     await releaseRoles(context)
   })
-  return validateKeys({ ...context, database }, pendingKeys)
+  return validateKeys({ ...context, connection: await withoutLoginTriggers(context.connection), database }, pendingKeys)
 }
 
 /**

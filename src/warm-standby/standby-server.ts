@@ -16,6 +16,7 @@ import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts
 import { dropDatabase } from '../drivers/postgres-logical/database-swap.ts'
 import { dropReprintDatabase } from '../drivers/postgres-logical/definitions/reprint.ts'
 import { CAN_END_SESSION_SQL, findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
+import { withoutLoginTriggers } from '../postgres/instance/login-triggers.ts'
 
 /** The warm standby of one source. */
 export interface StandbyContext extends DriverContext {
@@ -28,7 +29,10 @@ export interface StandbyContext extends DriverContext {
   roles: Record<string, string>
 }
 
-/** A standby whose lock this process holds. `signal` also aborts if the lock is lost. */
+/**
+ * A standby whose lock this process holds. `signal` also aborts if the lock is lost, and `connection` fires no login
+ * triggers if the role may disable them.
+ */
 export interface LockedStandby extends StandbyContext {
   /** The session that holds the lock. */
   lock: Client
@@ -148,7 +152,13 @@ export function withStandbyLock<T>(
     const lost = new AbortController()
     lock.once('end', () => lost.abort())
     try {
-      return await body({ ...context, lock, dir, signal: AbortSignal.any([signal, lost.signal]) })
+      return await body({
+        ...context,
+        connection: await withoutLoginTriggers(connection),
+        lock,
+        dir,
+        signal: AbortSignal.any([signal, lost.signal]),
+      })
     } catch (error) {
       signal.throwIfAborted()
       const isHeld = await lock.query('select').catch(() => undefined)

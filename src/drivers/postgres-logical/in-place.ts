@@ -54,6 +54,7 @@ import {
 import { toProblemWarning } from './load/load-problems.ts'
 import type { LoginRights } from '../../postgres/privileges/login-rights.ts'
 import { requireKnownDigestMethod } from '../../core/points/digest-methods.ts'
+import { withoutLoginTriggers } from '../../postgres/instance/login-triggers.ts'
 
 type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
 
@@ -177,11 +178,13 @@ async function commitStagingDatabase(
 ): Promise<InPlaceCommitResult> {
   const target = await locateTarget(job)
   const { server, live, staging, isCopy } = target
-  const connection = withDatabase(server, live)
+  // Only the sessions in the restored database bypass its login triggers.
+  const loadServer = await withoutLoginTriggers(server)
   const liveOid = await findDatabaseOid(server, live)
   let keptAs = await findKeptDatabase(job, target)
   let incompleteBefore: IncompleteObject[] = []
-  const startJobs = () => runExtensionSteps({ connection: server, database: live, signal: job.signal }, 'startJobs')
+  const startJobs = (connection: string) =>
+    runExtensionSteps({ connection, database: live, signal: job.signal }, 'startJobs')
   if (!keptAs && liveOid !== oid) {
     await requireConfirmedReplacement(job, target)
     const currentOid = await findDatabaseOid(server, staging)
@@ -192,14 +195,14 @@ async function commitStagingDatabase(
       })
     if (currentOid !== oid) throw stagingReplacedError(staging)
     if (liveOid !== undefined) {
-      incompleteBefore = await listIncompleteObjects(connection)
+      incompleteBefore = await listIncompleteObjects(withDatabase(server, live))
       keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatNameTimestamp(new Date())}`)
     }
     await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress }).catch(
       async (error: unknown) => {
         // The failed swap may have ended the background jobs of the live database. Its error is more useful than an
         // error here.
-        await startJobs().catch(() => {})
+        await startJobs(server).catch(() => {})
         throw error
       },
     )
@@ -210,8 +213,13 @@ async function commitStagingDatabase(
   const backup = job.options.server || !keptAs ? await readEntries(job) : []
   const isNew = ({ kind, name }: IncompleteObject) =>
     !incompleteBefore.some((old) => old.kind === kind && old.name === name)
-  const warnings = (await listIncompleteObjects(connection, backup)).filter(isNew).map(toIncompleteWarning)
-  warnings.push(...(await startJobs()).map((problem) => toProblemWarning(problem, job.manifest)), ...replicas.warnings)
+  const warnings = (await listIncompleteObjects(withDatabase(loadServer, live), backup))
+    .filter(isNew)
+    .map(toIncompleteWarning)
+  warnings.push(
+    ...(await startJobs(loadServer)).map((problem) => toProblemWarning(problem, job.manifest)),
+    ...replicas.warnings,
+  )
   const notes = keptAs
     ? [
         `the old database is kept as ${keptAs}${isCopy ? '' : ' with all writes since the backup'}, and refuses connections`,

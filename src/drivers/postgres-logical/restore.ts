@@ -6,7 +6,7 @@ import { omissionLines } from '../../core/points/omissions.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { formatConnection, queryRows, queryValue, withClient } from '../../postgres/connection/client.ts'
 import { warnAboutDumpLosses } from '../../postgres/backup/dump-losses.ts'
-import { describeEntry } from '../../postgres/backup/dump-toc.ts'
+import { describeEntry, type TocEntry } from '../../postgres/backup/dump-toc.ts'
 import {
   initScratchCluster,
   makeScratchFolder,
@@ -29,6 +29,14 @@ import type { LoadJob } from './load/load-job.ts'
 import { loadDatabase, loadRoles, restoreSearchPath } from './load/roles-and-database.ts'
 import { toProblemWarning } from './load/load-problems.ts'
 import { isAboutMissingSetting } from './load/server-errors.ts'
+import { handOverEventTriggers, withoutLoginTriggers } from '../../postgres/instance/login-triggers.ts'
+import {
+  canHaveWorkObjects,
+  createWorkTableTest,
+  describeWorkEntries,
+  listWorkEntries,
+} from '../../postgres/backup/work-objects.ts'
+import { readEntries } from './load/plan-load.ts'
 
 /**
  * The `max_wal_size` of a restored instance, in MB. The value is small so that WAL files are recycled, because they
@@ -80,7 +88,9 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const server = { host: scratchSocketDir(dir), port: '5432', user: bootstrapRole }
   // The restored database settings may include a `temp_file_limit` that is too low to build an index. It is lifted only
   // here, because on a live server it protects the disk.
-  const connection = formatConnection({ ...server, dbname: 'template1', options: '-c temp_file_limit=-1' })
+  const connection = await withoutLoginTriggers(
+    formatConnection({ ...server, dbname: 'template1', options: '-c temp_file_limit=-1' }),
+  )
   if (database === 'postgres') await queryRows(connection, 'drop database postgres')
   const load: LoadJob = {
     ...job,
@@ -96,7 +106,11 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     filterRows: config.events ? undefined : job.filterRows,
   }
   const providerOnly = new Set(readRecordedSource(manifest).providerOnly)
-  load.shouldSkip = (entry) => providerOnly.has(describeEntry(entry))
+  const workEntries = await selectWorkEntries(job)
+  const workIds = new Set(workEntries.map(({ id }) => id))
+  load.shouldSkip = (entry) => providerOnly.has(describeEntry(entry)) || workIds.has(entry.id)
+  const loadNotes = describeWorkEntries(manifest, workEntries)
+  load.onNote = (note) => loadNotes.push(note)
   load.indexMemory = setup.settings['maintenance_work_mem']
   let contents: Buffer | undefined
   load.onContents = (stored) => {
@@ -112,6 +126,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     ...toWarnings('settings', ...setup.warnings),
     ...roleWarnings,
     ...problems.map((problem) => toProblemWarning(problem, manifest)),
+    ...(await handOverEventTriggers(connection)),
   ]
   // A verification reports only warnings, and a setting that was not recorded may be their cause.
   const lacksSetting = problems.some((problem) => 'error' in problem && isAboutMissingSetting(problem.error.message))
@@ -134,12 +149,20 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)),
   )
   if (!lacksSetting) notes.push(...setup.notes)
+  notes.push(...loadNotes)
   return {
     target,
     bytes,
     notes: notes.length > 0 ? notes : undefined,
     warnings: warnings.length > 0 ? warnings : undefined,
   }
+}
+
+/** Lists the work objects to leave out. A restore of selected tables keeps them if the user names a work table. */
+async function selectWorkEntries(job: RestoreJob<LogicalSourceConfig>): Promise<TocEntry[]> {
+  const { manifest, options } = job
+  if (!canHaveWorkObjects(manifest) || options.tables?.some(createWorkTableTest(manifest))) return []
+  return listWorkEntries(manifest, await readEntries(job))
 }
 
 /** Matches a line of the server log that reports the end of a session or of the server, and captures the message. */

@@ -45,6 +45,7 @@ import {
   type TargetJob,
 } from './restore-target.ts'
 import { checkContent, checkExtensionsWork, isSameMajorVersion } from './verify.ts'
+import { warnAboutLoginTriggers, withoutLoginTriggers } from '../../postgres/instance/login-triggers.ts'
 
 export const LIVE_PROPERTIES =
   'the restored database has the owner, privileges and settings of the database that it replaces'
@@ -125,7 +126,8 @@ export async function stageDatabase(
   const settings = await selectSessionSettings(job, recorded)
 
   // The definitions are later compared with the table of contents that was loaded.
-  const load = await createLoadJob(job, prepared, settings.applyTo(server))
+  const loadServer = await withoutLoginTriggers(server)
+  const load = await createLoadJob(job, prepared, settings.applyTo(loadServer))
   let contents: Buffer | undefined
   load.onContents = (stored) => {
     contents = stored
@@ -181,7 +183,7 @@ export async function stageDatabase(
     else warnings.push(...toWarnings('not-restored', ...omitted.map(({ warning }) => warning)))
     if (!isCopy && prepared.exists)
       warnings.push(...toWarnings('not-restored', ...(await describeLosses(job, target, connection))))
-    warnings.push(...toWarnings('settings', ...(await settings.describeDifferences(withDatabase(server, staging)))))
+    warnings.push(...toWarnings('settings', ...(await settings.describeDifferences(withDatabase(loadServer, staging)))))
 
     const bytes = await queryValue<number>(server, 'select pg_database_size($1)::float8', staging)
     return { database: staging, staged: oid, bytes, notes, warnings: warnings.length > 0 ? warnings : undefined }
@@ -226,6 +228,7 @@ export async function createLoadJob(
     dir: join(job.dir, 'dump'),
     jobs: job.config.jobs,
     canSimplify: job.options.skipUnrestorable,
+    onNote: (note) => plan.notes.push(note),
     onPrepared: (losses) => requireComplete(job, plan, losses, []),
     shouldSkip: (entry) => skipped.has(entry.id) || omitted.some(({ hasEntry }) => hasEntry(entry)),
   }
@@ -313,6 +316,7 @@ export async function handOverAndCheck({
   await load.login.drop()
   const warnings = [...requireComplete(job, plan, handedOver.problems, []), ...handedOver.warnings]
   warnings.push(...(await warnAboutDumpLosses(withDatabase(load.connection, load.database), load.signal)))
+  warnings.push(...(await warnAboutLoginTriggers(withDatabase(load.connection, load.database))))
 
   // The server merges and orders privileges by role, and each major version has its own, so only an unchanged set can
   // be compared.

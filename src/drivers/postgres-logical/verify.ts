@@ -33,6 +33,7 @@ import type { LoadJob } from './load/load-job.ts'
 import { CONTENTS_FILE, startScratchInstance } from './restore.ts'
 import { selectDigestMethod } from '../../core/points/digest-methods.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
+import { listWorkEntries, omitWorkTables } from '../../postgres/backup/work-objects.ts'
 
 /** A restored database to compare with its manifest. */
 interface ContentCheck
@@ -141,7 +142,7 @@ export async function checkContent(
   check: ContentCheck,
 ): Promise<{ checks: VerificationCheck[]; entries?: readonly TocEntry[] }> {
   const { manifest } = check
-  const expected = manifest.content
+  const expected = manifest.content && omitWorkTables(manifest.content, manifest)
   if (!expected && manifest.imported) return { checks: [await checkReadable(check)] }
   if (!expected)
     return {
@@ -220,10 +221,14 @@ async function checkDefinitions(
   const contents = await readLeadingContents(createReadStream(join(instance.dir, CONTENTS_FILE))).catch(
     ignoreErrno('ENOENT'),
   )
-  const entries = select(contents ? parseContents(contents) : [])
-  const expected = listDefinitions(entries)
-  if (!contents || hashDefinitions(expected) !== recordedHash)
+  const dumped = select(contents ? parseContents(contents) : [])
+  if (!contents || hashDefinitions(listDefinitions(dumped)) !== recordedHash)
     return equalCheck('definitions', 'definitions', recordedHash, hashDefinitions(actual))
+
+  // The recorded hash includes the work objects, which the restore has left out.
+  const workEntries = new Set(listWorkEntries(manifest, dumped))
+  const entries = dumped.filter((entry) => !workEntries.has(entry))
+  const expected = listDefinitions(entries)
 
   const load: LoadJob = {
     ...check,

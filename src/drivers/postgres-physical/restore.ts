@@ -53,6 +53,7 @@ import {
   replayFailure,
 } from './replay.ts'
 import { findStopLsn } from './time-target.ts'
+import { getNoEventTriggersSettings, handOverEventTriggers } from '../../postgres/instance/login-triggers.ts'
 
 type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig>
 
@@ -88,7 +89,11 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
     { ...job, stopAt },
     await engine.openBackup(job, stopAt !== undefined),
   )
-  const warnings = [...toWarnings('settings', ...setup.warnings), ...(await listRestoreWarnings(target.connection))]
+  const warnings = [
+    ...toWarnings('settings', ...setup.warnings),
+    ...(await listRestoreWarnings(target.connection)),
+    ...(await handOverEventTriggers(target.connection)),
+  ]
   // Asks the instance and not the manifest, because the replay may have created further tables.
   const omissions = await listPhysicalOmissions(target.connection, job.signal)
   const notes = [...describeEmptyTables(omissions), ...(engine.describeRestore?.(job.manifest) ?? []), ...setup.notes]
@@ -183,7 +188,7 @@ async function isolateCluster({ dataDir, workDir }: InstanceDirs, archive: WalAr
 /**
  * Restores a physical backup into `job.dir`, starts PostgreSQL on it and replays the WAL. Returns the instance and the
  * position where replay stopped, plus the directories and recovery settings that are needed to replace the live cluster
- * with this copy.
+ * with this copy. Event triggers are off in the instance.
  */
 export async function restoreAndReplay(job: PhysicalRestoreJob, backup: RestorableBackup) {
   const { dir, manifest, stopAt } = job
@@ -228,6 +233,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   const recovery = { stop: plan.stop, timeline: toTargetTimeline(plan.timeline, listing) }
   const settings = {
     ...limits,
+    ...(await getNoEventTriggersSettings(dirs.dataDir)),
     restore_command: guard(preferBundledWal(walRequestCommand(dirs.workDir), bundledWalDir)),
     ...recoverySettings(recovery.stop, recovery.timeline),
     ...getTablespaceSettings(manifest.versions['postgresql']),

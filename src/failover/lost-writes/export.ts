@@ -33,6 +33,7 @@ import { type ArchiveGet, findLastSharedTimeline } from '../../postgres/replicat
 import { checkSharedCatalogs, exportDatabase, type LostRows, type RowSink, selectDatabaseChanges } from './rows.ts'
 import { scanCommitsAfter, type WalScanResult } from './wal-scan.ts'
 import { createProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
+import { getNoEventTriggersSettings } from '../../postgres/instance/login-triggers.ts'
 
 export interface LostWrites extends LostRows {
   unknown: false
@@ -209,6 +210,7 @@ async function withIsolatedCluster<T>(
 async function readOnlySettings(site: Site): Promise<Record<string, string>> {
   const { raw } = await readSiteControlData(site)
   return {
+    ...(await getNoEventTriggersSettings(site.dataDir)),
     default_transaction_read_only: 'on',
     autovacuum: 'off',
     restore_command: '',

@@ -34,6 +34,7 @@ import { awaitStreaming, createDataDirectory } from '../rebuild/standby.ts'
 import type { Site } from '../site.ts'
 import { startNameServer } from './name-server.ts'
 import { createWritesTable } from './writer.ts'
+import { getNoEventTriggersSettings } from '../../postgres/instance/login-triggers.ts'
 
 /** Where and how the servers of a rehearsal run. */
 interface ScratchLocation {
@@ -144,6 +145,7 @@ async function replaceConfigFiles(
     ...ISOLATION_SETTINGS,
     ...saved,
     ...selectPreloadSettings(saved),
+    ...(await getNoEventTriggersSettings(dataDir)),
     listen_addresses: address,
     port: String(port),
     unix_socket_directories: '',

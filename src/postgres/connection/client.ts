@@ -21,6 +21,7 @@ export {
   withDatabase,
   type ConnectionParams,
 } from './conninfo.ts'
+import { applyLoginBypass } from './login-bypass.ts'
 
 /** A node-postgres client. Open it with `connect` or `withClient`. */
 export type Client = pg.Client
@@ -172,7 +173,8 @@ async function connectToServer(
   options: ConnectOptions,
   tunnel?: { host: string; port: number },
 ): Promise<Client> {
-  const params = resolveParameters(parseConnection(connection))
+  const given = resolveParameters(parseConnection(connection))
+  const params = applyLoginBypass(given)
   const config = {
     ...(await buildClientConfig(params, options)),
     ...tunnel,
@@ -188,9 +190,12 @@ async function connectToServer(
       { signal: options.signal, server: describeConnection(connection), begin },
     )
   if (options.physicalReplication) return open(`-c wal_sender_timeout=${options.physicalReplication.timeout}`)
-  if (options.isPooled || options.isReplication) return open(undefined)
+  if (options.isPooled || options.isReplication) return open(params === given ? undefined : params['options'])
   try {
     return await open(startupOptions(params), async (client) => {
+      // The server ignores `session_authorization` as a startup option.
+      if (params['user'] !== given['user'])
+        await client.query(`set session authorization ${client.escapeIdentifier(given['user'] ?? '')}`)
       if (!(await beginSession(client, timeoutMs))) throw new Error('the session options did not reach the server')
       recordPooler(params, false)
     })

@@ -19,6 +19,7 @@ import {
   withDatabase,
 } from './conninfo.ts'
 import { isBehindPooler, poolerError } from './poolers.ts'
+import { applyLoginBypass } from './login-bypass.ts'
 
 /**
  * PostgreSQL settings that every Holdfast session sends when it connects. They override the defaults of the database
@@ -103,7 +104,7 @@ export const CATALOG_SETTINGS = `select set_config('client_encoding', 'SQL_ASCII
 
 /**
  * SQL statement that disables triggers, including event triggers, which could reject or audit Holdfast's own DDL. Needs
- * a superuser.
+ * a superuser. It comes too late for login triggers: see login-triggers.ts.
  */
 export const NO_EVENT_TRIGGERS = 'set session_replication_role = replica'
 /** Like `NO_EVENT_TRIGGERS`, but does nothing for other roles. */
@@ -188,8 +189,9 @@ export function programEnvironment(connection: string, more: Readonly<Record<str
       describeConnection(connection),
       'it does not pass on the session settings that psql and pg_restore need',
     )
-  const options = appendSettings(parseConnection(connection), { ...STARTUP_SETTINGS, ...deadClientSettings(), ...more })
-  return { ...pgEnvironment(connection), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
+  const params = applyLoginBypass(parseConnection(connection))
+  const options = appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), ...more })
+  return { ...pgEnvironment(formatConnection(params)), PGAPPNAME: sessionName(connection), PGOPTIONS: options }
 }
 
 /** Returns the environment variables for psql: the connection, Holdfast's session settings and the safe search path. */

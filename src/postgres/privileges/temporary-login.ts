@@ -74,7 +74,8 @@ export const useOwnLogin = (connection: string, role: string): TemporaryLogin =>
 
 /**
  * Creates a login without privileges or memberships, and replaces any that an earlier attempt has left. Its sessions
- * have the settings in the `options` of `connection`, except for `role` and `search_path`.
+ * have the settings in the `options` of `connection`, except for `role`, `search_path` and `event_triggers`.
+ * An event trigger restricts what the login's code may do.
  *
  * @param connection - The connection of a superuser, or of a role with CREATEROLE, which becomes a member of the login.
  * @param options - With `keepsRole`, an existing login keeps its objects. It gets a new password, and its sessions are
@@ -102,12 +103,12 @@ export async function createLogin(
     // The login may not choose these settings itself.
     const reserved = await queryColumn(
       client,
-      `select name from pg_settings where source = 'client' and context ~ '^superuser'`,
+      `select name from pg_settings where source = 'client' and context ~ '^superuser' and name <> 'event_triggers'`,
     )
     for (const setting of reserved) await client.query(`alter role ${name} set ${setting} from current`)
     const params = parseConnection(connection)
     const options = params['options']?.replace(/(?:-c ?|--)([\w.]+)=(?:\\.|\S)*/gs, (option, setting: string) =>
-      [...reserved, 'role', 'search_path'].includes(setting) ? '' : option,
+      [...reserved, 'role', 'search_path', 'event_triggers'].includes(setting) ? '' : option,
     )
     const { oid, rolpassword } = await queryRow<{ oid: number; rolpassword: string }>(client, findRole, role)
     const own = formatConnection(params, { user: role, password, options })

@@ -12,6 +12,7 @@ import { diffColumns } from '../../core/points/table-history.ts'
 import { type Client, queryRows, withClient } from '../connection/client.ts'
 import { countLiveRows, readColumnTypes } from './live-tables.ts'
 import { describeConnection } from '../connection/conninfo.ts'
+import { createWorkTableTest, omitWorkTables } from '../backup/work-objects.ts'
 
 const TIMEOUT_MS = 15_000
 const MAX_ALTERED_TABLES = 10
@@ -77,13 +78,17 @@ export async function estimateLoss({
   if (options.parts || options.time || options.endOfLog)
     throw refuse('tables are compared only if the whole backup is restored, without later WAL')
   if (!manifest.content) throw refuse(`${manifest.id} does not record its tables`)
-  const backedUp = new Map(Object.entries(manifest.content.tables).map(([name, { rows }]) => [name, rows]))
+  const isWorkTable = createWorkTableTest(manifest)
+  const backedUp = new Map(
+    Object.entries(omitWorkTables(manifest.content, manifest).tables).map(([name, { rows }]) => [name, rows]),
+  )
   const limited = { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) }
   const { tables: all, columns } = await withClient(connection, limited, (client) => readLiveTables(client, backedUp))
   // A dump has no rows of most extension tables, because CREATE EXTENSION fills them again.
   const omitted = new Set(manifest.omissions?.flatMap(({ names }) => names))
   const isComparable = ({ name, hasBuiltInRows }: LiveTable) => !hasBuiltInRows || !backedUp.has(name) || !isDump
   const live = all
+    .filter(({ name }) => !isWorkTable(name))
     .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name) || omitted.has(name))
     .map((table) => ({ ...table, growth: isComparable(table) ? table.rows - (backedUp.get(table.name) ?? 0) : 0 }))
     .toSorted(

@@ -13,6 +13,7 @@ import { listOwnerCheckCommands } from '../../drivers/files/owners.ts'
 import { createArchiveFile, findSplitArchive, readContents } from '../../drivers/postgres-logical/dump/split-archive.ts'
 import { prepareSqlScript, type SqlScript } from './sql-script.ts'
 import { getFormat } from '../../drivers/registry.ts'
+import { listWorkObjectQueries } from '../../postgres/backup/work-objects.ts'
 
 export interface OfflineTarget {
   /** The target directory, which the restore creates. */
@@ -164,11 +165,19 @@ function listExtensionCommands(manifest: Pick<Manifest, 'versions'>, database: s
     sql
       ? [`psql -X -q -d ${database} -c ${quoteShellArg(sql.replaceAll('@extschema@.', '').replace(/\s+/g, ' '))}`]
       : []
+  const dropWorkObjects = listWorkObjectQueries(manifest).flatMap((sql) =>
+    psql(
+      `do $$ declare work record; begin for work in ${sql} loop execute work.statement; raise notice 'dropped the work object: %', work.name; end loop; end $$`,
+    ),
+  )
   return {
     before: extensions.flatMap(({ name, beforeLoad }) =>
       psql(beforeLoad && `create extension if not exists ${name}; ${beforeLoad}`),
     ),
-    after: extensions.flatMap(({ afterLoad, startJobs }) => [afterLoad, startJobs].flatMap(psql)),
+    after: [
+      ...dropWorkObjects,
+      ...extensions.flatMap(({ afterLoad, startJobs }) => [afterLoad, startJobs].flatMap(psql)),
+    ],
   }
 }
 

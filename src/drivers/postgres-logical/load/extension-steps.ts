@@ -1,11 +1,17 @@
 import pg from 'pg'
 import type { Manifest, VerificationCheck } from '../../../core/records/schemas.ts'
-import { type Client, queryColumn } from '../../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryRows } from '../../../postgres/connection/client.ts'
 import { patchArchiveFile, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { listInstalledExtensions, listRecordedExtensions, withExtensionSchema } from '../../../postgres/extensions.ts'
 import { type LoadJob, type LoadTarget, type LocalArchive, withLoadSession } from './load-job.ts'
 import type { ExtensionStep, LoadProblem } from './load-problems.ts'
 import { parseServerError } from './server-errors.ts'
+import {
+  createWorkTableTest,
+  describeWorkObjects,
+  listWorkEntries,
+  listWorkObjectQueries,
+} from '../../../postgres/backup/work-objects.ts'
 
 /** Returns the load with one job if an extension requires that. */
 export const limitJobs = (load: LoadJob): LoadJob =>
@@ -56,6 +62,30 @@ async function advanceUndumpedSequences(client: Client, members: readonly string
     members,
   )
   for (const statement of statements) await client.query(statement)
+}
+
+/** Drops the work objects that an SQL script has created, because its statements cannot be selected beforehand. */
+export async function dropWorkObjects(load: LoadJob): Promise<void> {
+  const { manifest, login } = load
+  if (load.tables?.some(createWorkTableTest(manifest))) return
+  for (const sql of listWorkObjectQueries(manifest)) {
+    const dropped = await withLoadSession({ ...load, login: undefined }, async (client) => {
+      const objects = await queryRows<{ name: string; statement: string }>(client, sql)
+      for (const { statement } of objects) await client.query(statement)
+      return objects.map(({ name }) => name)
+    })
+    for (const note of describeWorkObjects(manifest, dropped)) load.onNote?.(note)
+  }
+
+  // The dropped objects can get no owners and privileges.
+  if (!login) return
+  const entries = new Set(
+    listWorkEntries(
+      manifest,
+      login.handOver.flatMap(({ entry }) => entry ?? []),
+    ),
+  )
+  login.handOver = login.handOver.filter(({ entry }) => !entry || !entries.has(entry))
 }
 
 const listPinnedExtensions = (manifest: Manifest) =>

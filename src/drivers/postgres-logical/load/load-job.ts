@@ -77,6 +77,8 @@ export interface LoadJob
   onPrepared?: (losses: readonly Loss[]) => void
   /** Receives the header and table of contents of the archive, as stored. Not called for an SQL script. */
   onContents?(contents: Buffer): void
+  /** Receives a sentence about an intended difference from the backup that only the load of an SQL script reveals. */
+  onNote?(note: string): void
   /**
    * If true, a table or a locale that the server rejects is replaced with a simpler one, so that the rows can be
    * loaded.

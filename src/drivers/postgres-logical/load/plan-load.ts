@@ -23,12 +23,14 @@ import { planRoles } from './plan-roles.ts'
 import { planProperties, trySettings } from './plan-settings.ts'
 import { describeCounterRisk } from './transaction-ids.ts'
 import { unquoteIdentifier } from '../../../core/sql-lexer.ts'
+import { describeWorkEntries, listWorkEntries } from '../../../postgres/backup/work-objects.ts'
 
 /** @throws SOURCE_UNFIT with every reason why a table could not be restored, or could not get its owner. */
 export async function planLoad(request: PlanRequest): Promise<LoadPlan> {
   const { job, target, properties } = request
   const omitted = listOmittedExtensions(job.manifest)
   const entries = await readEntries(job)
+  const workEntries = listWorkEntries(job.manifest, entries)
   const plan: LoadPlan = {
     entries,
     isOtherServer: (await readSystemId(target.server)) !== (job.manifest.consistency.systemId ?? ''),
@@ -37,14 +39,14 @@ export async function planLoad(request: PlanRequest): Promise<LoadPlan> {
     newRoles: [],
     properties,
     rejectedSettings: [],
-    leftOut: new Set(entries.filter((entry) => omitted.some(({ hasEntry }) => hasEntry(entry)))),
+    leftOut: new Set([...entries.filter((entry) => omitted.some(({ hasEntry }) => hasEntry(entry))), ...workEntries]),
     optional: new Set(),
     refusals: new Map(),
     firstGrants: [],
     ignoresTablespaces: false,
     warnings: [],
     risks: [],
-    notes: [],
+    notes: describeWorkEntries(job.manifest, workEntries),
   }
   const obstacles = [...(await planObjects(request, plan)), ...(await planRoles(request, plan))]
   if (obstacles.length > 0) {
@@ -136,7 +138,10 @@ const describeRejection = ({ options }: TargetJob): string =>
     : 'the restore fails, unless you add --skip-unrestorable'
 
 async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan): Promise<Obstacle[]> {
-  const { entries, leftOut, optional } = plan
+  const { leftOut, optional } = plan
+  // A work table must not make its extension look indispensable.
+  const workEntries = new Set(listWorkEntries(job.manifest, plan.entries))
+  const entries = plan.entries.filter((entry) => !workEntries.has(entry))
   const rows = await queryRows<{ name: string; isPrivileged: boolean }>(target.server, EXTENSIONS_SQL)
   const extensions = new Map(rows.map(({ name, isPrivileged }) => [name, isPrivileged]))
   const { database, providerOnly = [] } = readRecordedSource(job.manifest)

@@ -19,7 +19,7 @@ import { CORRECTIONS_PART, VALIDATIONS_PART } from '../columns.ts'
 import { createDatabaseSql, readRecordedSource } from '../database-info.ts'
 import { createArchiveFile, findSplitArchive, readContents } from '../dump/split-archive.ts'
 import { restoreDefinitions } from './defer-definitions.ts'
-import { limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
+import { dropWorkObjects, limitJobs, pinArchiveVersions, runExtensionSteps } from './extension-steps.ts'
 import { restoreContents } from './load-archive.ts'
 import { type LoadJob, type LocalArchive, runStatements, SKIP_HINT, skipOutsideSelection } from './load-job.ts'
 import { loadScript } from './load-script.ts'
@@ -186,6 +186,7 @@ export async function loadDatabase(job: LoadJob, onCreated: () => Promise<void>)
 
 async function restoreScript(load: LoadJob, file: string): Promise<LoadProblem[]> {
   const problems = [...(await loadScript(load, file)), ...(await runExtensionSteps(load, 'afterLoad'))]
+  await dropWorkObjects(load)
 
   // The failed refreshes may work now that the extensions do. `refreshViews` adds them to the login's list again.
   const views = load.login?.views ?? []
