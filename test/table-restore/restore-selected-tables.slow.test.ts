@@ -1,6 +1,7 @@
 /** Tests which entries of a dump a restore of selected tables loads. */
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
+import { queryColumn } from '../../src/postgres/connection/client.ts'
 import { contextFor, nextRequest, takePoint } from '../conformance/driver.ts'
 import {
   closeLogicalCases,
@@ -29,5 +30,30 @@ describe.skipIf(!lookUpProgram('postgres-18'))('a restore of one table on Postgr
     const restore = driver.restore(contextFor(), manifest, source(), { dir, options: { tables: ['t'] } })
     const { warnings = [] } = await restore.finally(() => driver.destroy({ dir }))
     expect(warnings).toEqual([])
+  })
+})
+
+// Before PostgreSQL 17, a dump creates its large objects together with the definitions.
+describe.each([{}, { version: 18 as const }])('the large objects in a restore of one table (%j)', (options) => {
+  beforeAll(() => openLogicalCases(options))
+  afterAll(closeLogicalCases)
+
+  it('have their content only if the table has a column that refers to them', async () => {
+    await createDatabase(
+      'shop',
+      `create role clerk; create domain file as oid; create table docs as select lo_from_bytea(70001, 'one')::file as body;
+       alter large object 70001 owner to clerk; grant select on large object 70001 to public; create table other (id int)`,
+    )
+    const driver = driverOf({ binDir: cluster.binDir })
+    const manifest = await takePoint(driver, repository, nextRequest())
+    const sql = `select concat_ws(' ', lomowner::regrole, cardinality(lomacl), length(lo_get(oid))) from pg_largeobject_metadata`
+    for (const [table, expected] of Object.entries({ docs: 'clerk 2 3', other: 'clerk 2 0' })) {
+      const dir = `${root}/${table}`
+      const objects = await driver
+        .restore(contextFor(), manifest, source(), { dir, options: { tables: [table] } })
+        .then(({ target }) => queryColumn(target.connection, sql))
+        .finally(() => driver.destroy({ dir }))
+      expect(objects).toEqual([expected])
+    }
   })
 })

@@ -27,6 +27,9 @@ export type TableRestorePlan = { table: TableInfo; target: string } & (
 /** `key` is empty if the table has no unique key, and equal rows are counted. */
 export type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 
+/** The advice that ends most refusals. */
+export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
+
 export interface NewTableNaming {
   /** The name of the new table, as the user typed it. */
   into?: string

@@ -22,7 +22,7 @@ export const buildDigestSql = (columns: readonly string[]): string =>
   `hashtextextended(${buildRowTextSql(columns)} collate "C", 0)`
 
 /** Leaves out generated columns, because reading a virtual column would run an expression of the table's owner. */
-const listStoredColumns = ({ table, existing }: Pick<MergePlan, 'table' | 'existing'>): string[] =>
+export const listStoredColumns = ({ table, existing }: Pick<MergePlan, 'table' | 'existing'>): string[] =>
   table.columns
     .map(({ name }) => name)
     .filter((name) => existing.columns.some((column) => column.name === name && !column.isGenerated))
@@ -50,8 +50,8 @@ const MAX_SENT_KEYS = 50_000
 
 /** The rows to look up in a live table. */
 interface RowLookup {
-  /** A FROM clause of the restored instance, with the alias `t`. */
-  from: string
+  /** A FROM clause of the restored instance, with the alias `t`. Without it, all live rows are read. */
+  from?: string
   /** The columns that identify a row. Both databases have them under these names. */
   key: TableColumn[]
   /** False if `key` is the whole row, whose values must not appear in a statement. */
@@ -62,6 +62,7 @@ interface RowLookup {
 
 /** Returns a condition for the live table that holds at least for the rows with the keys of the lookup. */
 async function buildKeyFilter(restored: Client, { from, key, isUnique }: RowLookup): Promise<string> {
+  if (from === undefined) return 'true'
   if ((await countRows(restored, `(select from ${from} limit ${MAX_SENT_KEYS + 1}) t`)) > MAX_SENT_KEYS) return 'true'
   const searchable = isUnique ? await listSearchableColumns(restored, key, from) : []
   const parts = searchable.map(({ name, type }) => ({ sql: `t.${name}`, type }))

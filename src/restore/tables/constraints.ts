@@ -3,6 +3,7 @@ import { messageOf } from '../../core/errors.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/connection/client.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../postgres/privileges/run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import { formatOrphanAdvice, ORPHANS_QUERY_SQL } from './related-tables.ts'
 import type { TableInfo } from './table-info.ts'
 
 const UNVALIDATED_CHECKS_SQL = `select conrelid::regclass::text as table, quote_ident(conname) as name, pg_get_userbyid(relowner) as owner
@@ -76,12 +77,14 @@ interface ForeignKey {
   referencedTable: string
   /** True if row-level security on either table also applies to its owner. */
   forcesPolicies: boolean
+  orphansQuery: string
 }
 
 const FOREIGN_KEYS_SQL = `select k.conrelid::regclass::text as table, quote_ident(k.conname) as name, c.relkind = 'p' as "isPartitioned",
     regexp_replace(pg_get_constraintdef(k.oid), ' NOT VALID$', '') as definition, quote_nullable(obj_description(k.oid, 'pg_constraint')) as comment,
     pg_get_userbyid(c.relowner) as owner, k.confrelid::regclass::text as "referencedTable",
-    exists (select from pg_class where oid in (k.conrelid, k.confrelid) and relforcerowsecurity) as "forcesPolicies"
+    exists (select from pg_class where oid in (k.conrelid, k.confrelid) and relforcerowsecurity) as "forcesPolicies",
+    ${ORPHANS_QUERY_SQL} as "orphansQuery"
   from pg_constraint k join pg_class c on c.oid = k.conrelid
   where k.contype = 'f' and k.conparentid = 0 and k.conrelid = any($1::regclass[]) order by 1, 2`
 
@@ -115,7 +118,10 @@ export async function addForeignKeys({ restored, live }: TableRestoreSessions, {
       if (!definition.endsWith(' NOT ENFORCED')) await withOwnerTransaction(live, access, () => asOwner(validate))
     } catch (error) {
       const [state, sql] = isAdded ? ['NOT VALID', validate] : ['missing', add]
-      warnings.push(`the foreign key ${name} of ${table} is ${state}: ${messageOf(error)}. To try again: ${sql};`)
+      const advice = (error as { code?: string }).code === '23503' ? ` ${formatOrphanAdvice(key)}` : ''
+      warnings.push(
+        `the foreign key ${name} of ${table} is ${state}: ${messageOf(error)}.${advice} To try again: ${sql};`,
+      )
     }
   }
   return warnings

@@ -11,12 +11,15 @@ import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts
 import { analyzeTables } from './analyze.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
 import { buildTableDdl } from './ddl.ts'
-import { type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
+import { INTO_HINT, type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
 import { createDependents } from './create-dependents.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
+import { planLargeObjects } from './find-large-objects.ts'
+import { findOrphanedRows } from './referrers.ts'
 import { planRevert, type SavedRevert, selectRevertedRows } from './revert.ts'
 import {
   createEmptySelection,
+  getRenumbering,
   listOmittedRelatedTables,
   planSelectedTable,
   type RowSelection,
@@ -36,12 +39,11 @@ import { findTable, type TableInfo } from './table-info.ts'
 import {
   type CopiedTables,
   findCommittedResult,
-  INTO_HINT,
   type PreparedTable,
   type TransactionOptions,
   writeTables,
 } from './transaction.ts'
-import { withoutViolatedDomains } from './violations.ts'
+import { requireFittingTypes, withoutViolatedTypes } from './violations.ts'
 
 export interface CopyTablesOptions extends TableRestoreScope, NewTableNaming, TransactionOptions {
   /** Table names as the user typed them. */
@@ -151,7 +153,7 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
   for (const table of tables) {
     const plan = revert
       ? await planRevert(live, table, revert)
-      : await withoutViolatedDomains(sessions, await planSelectedTable(sessions, options, selection, table))
+      : await withoutViolatedTypes(sessions, await planSelectedTable(sessions, options, selection, table))
     await requireOwnerPrivileges(live, plan)
     if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
       throw errors.sourceUnfit(
@@ -161,17 +163,23 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
           next: `omit --no-triggers. ${INTO_HINT}`,
         },
       )
-    planned.push({
-      plan,
-      ...(await buildTableDdl(sessions, plan, options)),
-      selections:
-        revert && plan.way === 'merge'
-          ? [await selectRevertedRows(sessions, plan, revert)]
-          : await selectRowsToCopy(sessions, options, selection, plan),
-    })
+    const ddl = await buildTableDdl(sessions, plan, options)
+    const selections =
+      revert && plan.way === 'merge'
+        ? [await selectRevertedRows(sessions, plan, revert)]
+        : await selectRowsToCopy(sessions, options, selection, plan)
+    const warnings = [...ddl.warnings, ...toWarnings('not-restored', getRenumbering(selection, table).excluded)]
+    const from = selections[0]?.from
+    if (from && !revert && plan.way !== 'new table') await requireFittingTypes(sessions, plan, from)
+    if (from && plan.way === 'recreate') warnings.push(...(await findOrphanedRows(sessions, table, from)))
+    planned.push({ plan, ...ddl, warnings, selections })
   }
   const allRows = planned.flatMap(({ selections }) => selections)
-  if (isSuperuser) await requireLiveDiskSpace(sessions, allRows)
+  const largeObjects = await planLargeObjects(
+    sessions,
+    allRows.flatMap(({ written }) => written),
+  )
+  if (isSuperuser) await requireLiveDiskSpace(sessions, allRows, largeObjects.missing)
 
   // Up to this line, the live database was only read.
   if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
@@ -183,15 +191,16 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
       ...table,
       rows: await Array.fromAsync(selections, (rows) => rows.stage?.() ?? stageRows(sessions, rows)),
     })
-  if (!revert) for (const { plan } of all) await advanceSequences(sessions, plan)
+  if (!revert) for (const { plan, warnings } of all) warnings.push(...(await advanceSequences(sessions, plan)))
 
   const hasRows = all.some(({ rows }) => rows.some(({ count }) => count > 0))
   const losses = hasRows ? listRemainingLosses(selection, tables) : { warnings: [] }
-  return writeTables(live, all, {
+  return writeTables(sessions, all, {
     ...options,
     isSuperuser,
     altersTriggers,
     losses,
+    largeObjects,
     event: revert ? 'update' : 'insert',
   })
 }

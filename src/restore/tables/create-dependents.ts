@@ -6,6 +6,7 @@ import { type Client, queryValue } from '../../postgres/connection/client.ts'
 import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts'
 import type { Dependent } from './find-dependents.ts'
 import { applyGrants } from './privileges.ts'
+import { formatOrphanAdvice } from './related-tables.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../postgres/privileges/run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT } from '../../postgres/restore/restore-sessions.ts'
 
@@ -20,7 +21,7 @@ export async function createDependents(live: Client, dependents: readonly Depend
   if (isSuperuser) await live.query(NO_EVENT_TRIGGERS)
   const result = { created: [] as string[], remaining: [] as Dependent[], warnings: [] as Warning[] }
   for (const dependent of dependents) {
-    const { name, owner, schema, statements, completion, table, forcesPolicies } = dependent
+    const { name, owner, schema, statements, completion, table, forcesPolicies, orphansQuery } = dependent
     if (owner === null || (statements.length === 0 && completion === null)) {
       result.remaining.push(dependent)
       continue
@@ -51,7 +52,8 @@ export async function createDependents(live: Client, dependents: readonly Depend
       if (!(error instanceof pg.DatabaseError)) throw error
       result.remaining.push(remaining)
       const action = remaining === dependent && statements.length > 0 ? 'create' : 'complete'
-      result.warnings.push({ id: 'not-restored', message: `cannot ${action} the ${name}: ${error.message}` })
+      const advice = error.code === '23503' && orphansQuery ? `. ${formatOrphanAdvice({ orphansQuery })}` : ''
+      result.warnings.push({ id: 'not-restored', message: `cannot ${action} the ${name}: ${error.message}${advice}` })
     }
   }
   return result

@@ -17,6 +17,7 @@ import { buildGrantSql, GRANT_TARGET_SQL } from './privileges.ts'
 import type { TableRestoreDatabases, TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { buildPolicySql, hasSameAccess } from './policies.ts'
 import { planPublications, type PublicationExclusion } from './publications.ts'
+import { findSequencePosition } from './referrers.ts'
 import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
@@ -157,15 +158,19 @@ async function buildRecreateDdl(
     .map((entry) => `alter table ${qualifiedEntryName(entry)} owner to ${quoteIdentifier(entry.owner)}`)
   const relations = [...table.tree, ...table.sequences]
   for (const name of relations) grants.push(...(await buildGrantSql(restored, name)))
-  const positions = await Array.fromAsync(table.sequences, (name) =>
-    queryValue(
-      restored,
-      `select format('select setval(%L, %L, %L)', $1::text, last_value, is_called) from ${name}`,
-      name,
-    ),
-  )
+
+  // Other tables can still have IDs that the sequence generated after the backup.
+  const positions: string[] = []
+  const warnings: Warning[] = []
+  for (const name of table.sequences) {
+    const position = await findSequencePosition(sessions, table, name)
+    const sql = `select format('select setval(%L, %L, %L)', $1::text, coalesce($2::int8, last_value), is_called or $2 is not null) from ${name}`
+    positions.push(await queryValue(restored, sql, name, position.value))
+    warnings.push(...position.warnings)
+  }
   return {
     relations,
+    warnings,
     beforeRows: [...toStatements(stages.before), ...positions],
     afterRows: [...toStatements(stages.after), ...statistics, ...(await buildInheritedCheckSql(sessions, table))],
     grants,

@@ -10,6 +10,7 @@ import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { dumpSchema, type SchemaDumpOptions } from './ddl.ts'
 import { buildGrantSql, buildRoutineGrantSql, type ObjectPrivileges } from './privileges.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import { ORPHANS_QUERY_SQL } from './related-tables.ts'
 import type { TableInfo } from './table-info.ts'
 
 /**
@@ -43,7 +44,8 @@ const DEPENDENTS_SQL = `with recursive own (oid) as (
       when k.convalidated and k.conrelid <> 0 and k.contype in ('c', 'f')
         then format('alter table %s validate constraint %I', k.conrelid::regclass, k.conname) end as completion,
     coalesce(k.convalidated, c.relispopulated, true) as "isComplete",
-    exists (select from pg_class where k.contype = 'f' and oid in (k.conrelid, k.confrelid) and relforcerowsecurity) as "forcesPolicies"
+    exists (select from pg_class where k.contype = 'f' and oid in (k.conrelid, k.confrelid) and relforcerowsecurity) as "forcesPolicies",
+    case k.contype when 'f' then ${ORPHANS_QUERY_SQL} end as "orphansQuery"
   from dropped x cross join pg_identify_object(x.classid, x.objid, x.objsubid) named
     left join pg_class c on (x.classid, x.objid, x.objsubid) = ('pg_class'::regclass, c.oid, 0)
     left join pg_constraint k on (x.classid, x.objid) = ('pg_constraint'::regclass, k.oid)
@@ -83,6 +85,8 @@ interface CatalogObject {
   isComplete: boolean
   /** True if validating a foreign key would be subject to row-level security, even for the owner. */
   forcesPolicies: boolean
+  /** For a foreign key, a query that lists the rows that violate it. */
+  orphansQuery: string | null
 }
 
 /** An object that the live database lacks, with the statements that recreate it. */

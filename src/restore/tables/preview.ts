@@ -7,6 +7,7 @@ import { hasErrorCode, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { findPartitionChanges } from './changed-partitions.ts'
+import { listMissingObjects } from './changed-types.ts'
 import { requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
 import type { CopyTablesOptions } from './copy-tables.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
@@ -19,8 +20,11 @@ import {
   withSessions,
 } from '../../postgres/restore/restore-sessions.ts'
 import { findTable, listUserTables, rereadTables, type TableInfo } from './table-info.ts'
-import { INTO_HINT } from './transaction.ts'
-import { findViolations } from './violations.ts'
+import { planLargeObjects, type WrittenValues } from './find-large-objects.ts'
+import { findOrphanedRows, findSequencePosition } from './referrers.ts'
+import { selectRowsToCopy } from './stage-rows.ts'
+import { findUniqueConflicts } from './unique-conflicts.ts'
+import { describeRefusal, describeUnchecked, findViolations } from './violations.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { matchCondition } from './condition.ts'
 import { planRevert, previewRevert } from './revert.ts'
@@ -31,6 +35,7 @@ import {
   createEmptySelection,
   findRowsToMerge,
   getCondition,
+  getRenumbering,
   listOmittedRelatedTables,
   planSelectedTable,
   type RowSelection,
@@ -125,6 +130,9 @@ interface PlanPreview extends Pick<TablePreview, 'changes' | 'counts' | 'isUncha
   sample?: SampleRows
 }
 
+/** `written` is undefined if the copy-back would write nothing. */
+type RowsPreview = PlanPreview & { written?: WrittenValues[] }
+
 async function previewChanges(scope: PreviewScope, selection: RowSelection, table: TableInfo): Promise<PlanPreview> {
   const preview: PlanPreview = { changes: [] }
   try {
@@ -135,8 +143,9 @@ async function previewChanges(scope: PreviewScope, selection: RowSelection, tabl
         : planSelectedTable(sessions, scope, selection, reread))
       preview.way = plan.way
       const publications = describePublications(await planPublications(sessions, plan))
-      Object.assign(preview, await describePlan(sessions, scope, selection, plan))
-      preview.changes.push(...publications)
+      const { written = [], ...described } = await describePlan(sessions, scope, selection, plan)
+      Object.assign(preview, described)
+      preview.changes.push(...publications, ...(await describeLargeObjects(sessions, written)))
 
       if (plan.way === 'merge' && plan.existing.triggers.length > 0) preview.triggers = plan.existing.triggers
       if (!scope.hasRestoreLogin && !preview.isUnchanged) await requireOwnerPrivileges(sessions.live, plan)
@@ -153,17 +162,45 @@ async function previewChanges(scope: PreviewScope, selection: RowSelection, tabl
   return preview
 }
 
+const toSentence = (text: string): string =>
+  text.replace(/^(?:the|cannot) /, (word) => word.charAt(0).toUpperCase() + word.slice(1))
+
+async function describeLargeObjects(sessions: TableRestoreSessions, written: readonly WrittenValues[]) {
+  const { missing, warnings } = await planLargeObjects(sessions, written)
+  const restored = missing.length > 0 ? [`The copy-back also restores ${plural(missing.length, 'large object')}`] : []
+  return [...restored, ...warnings.map(({ message }) => toSentence(message))]
+}
+
+/** Describes the live rows that refer to a dropped table, and where its sequences continue. */
+async function describeReferrers(sessions: TableRestoreSessions, table: TableInfo, from: string): Promise<string[]> {
+  const remarks = (await findOrphanedRows(sessions, table, from)).map(({ message }) => toSentence(message))
+  for (const name of table.sequences) {
+    const { value, warnings, missingTables } = await findSequencePosition(sessions, table, name)
+    if (value !== undefined)
+      remarks.push(`${name} continues after ${value}, because other tables use newer values than the backup has`)
+    remarks.push(...warnings.map(formatWarning))
+    if (missingTables.length > 0)
+      remarks.push(
+        `The live database lacks ${[...new Set(missingTables)].join(', ')}. If such a table was renamed, ${name} may generate values that it still has`,
+      )
+  }
+  return remarks
+}
+
 async function describePlan(
   sessions: TableRestoreSessions,
   scope: PreviewScope,
   selection: RowSelection,
   plan: TableRestorePlan,
-): Promise<PlanPreview> {
+): Promise<RowsPreview> {
   const { restored } = sessions
   const { table } = plan
+  const listWritten = async () =>
+    (await selectRowsToCopy(sessions, scope, selection, plan)).flatMap(({ written }) => written)
   if (plan.way === 'new table')
     return {
       changes: [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`],
+      written: await listWritten(),
     }
   if (plan.way === 'recreate') {
     const all = `${table.name} t`
@@ -171,16 +208,24 @@ async function describePlan(
     const counts = { lost: await countRows(restored, all), restored: await countRows(restored, from), edited: 0 }
     const remark =
       'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies'
-    return describeRows(sessions, plan, from, counts, [remark])
+    const changes = [remark, ...(await describeReferrers(sessions, table, from))]
+    for (const name of await listMissingObjects(sessions, table))
+      changes.push(`The copy-back is refused unless ${name} is created first`)
+    return describeRows(sessions, plan, from, { counts, changes, written: await listWritten() })
   }
   if (scope.revert) return previewRevert(sessions, plan, scope.revert)
 
   const { missing, changed, unselected } = await findRowsToMerge(sessions, scope, selection, plan)
   const count = await countRows(restored, missing)
   const counts = { lost: count + unselected, restored: count, edited: changed }
-  if (count === 0) return { counts, changes: [], isUnchanged: true }
+  const { excluded, doubt } = getRenumbering(selection, table)
+  const changes = [excluded ?? [], (count > 0 && doubt) || []].flat().map(toSentence)
+  if (count === 0) return { counts, changes, isUnchanged: true }
   const isRestored = (name: string) => name === table.name || unquoteKeywords(name) in selection.rows
-  const changes = await describeMissingParents(sessions, { plan, selected: missing }, isRestored)
+  changes.push(...(await describeMissingParents(sessions, { plan, selected: missing }, isRestored)))
+  const conflicts = await findUniqueConflicts(sessions, plan, missing)
+  counts.restored -= conflicts.count
+  changes.push(...conflicts.remarks)
   const partitions = await findPartitionChanges(sessions, plan, missing)
   if (partitions)
     changes.push(
@@ -188,7 +233,7 @@ async function describePlan(
     )
   if (plan.key.length === 0 && getCondition(scope, table).where !== undefined)
     changes.push('It has no unique key, so equal rows are counted, and a row that was edited counts as lost')
-  return describeRows(sessions, plan, missing, counts, changes)
+  return describeRows(sessions, plan, missing, { counts, changes, written: [{ table: table.name, from: missing }] })
 }
 
 /** Adds a sample and the constraints that could not be evaluated, or else the reason why the copy-back would fail. */
@@ -196,22 +241,19 @@ async function describeRows(
   sessions: TableRestoreSessions,
   plan: TableRestorePlan,
   from: string,
-  counts: NonNullable<PlanPreview['counts']>,
-  remarks: readonly string[],
-): Promise<PlanPreview> {
+  { counts, changes, written }: Required<Pick<RowsPreview, 'counts' | 'changes' | 'written'>>,
+): Promise<RowsPreview> {
   const violations = await findViolations(sessions, plan, from)
-  const counted = violations.flatMap(({ name, rows }) =>
-    rows ? `${plural(rows, 'row')} ${rows === 1 ? 'violates' : 'violate'} ${name}` : [],
-  )
-  const refusal = `Copying it back would be refused: ${counted.join(', ')}. Drop such a constraint first. ${INTO_HINT}`
-  if (counted.length > 0) return { counts: { ...counts, restored: 0 }, changes: [refusal] }
-
-  const unchecked = violations.map(
-    ({ name }) => `The copy-back is refused if a row violates ${name}, which is NOT VALID and was not checked`,
-  )
+  const refusal = describeRefusal(violations)
+  if (refusal)
+    return {
+      counts: { ...counts, restored: 0 },
+      changes: [`Copying it back would be refused: ${refusal.reason}. ${refusal.next}`],
+    }
   return {
     counts,
-    changes: [...remarks, ...unchecked],
+    written,
+    changes: [...changes, ...describeUnchecked(violations)],
     sample: await readSampleRows(sessions.restored, plan.table, from),
   }
 }

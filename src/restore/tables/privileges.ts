@@ -3,7 +3,8 @@ import { messageOf } from '../../core/errors.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryColumn } from '../../postgres/connection/client.ts'
 
-const GRANTEE_SQL = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`
+/** SQL expression for the role of a row `a` of `aclexplode`. */
+export const GRANTEE_SQL = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`
 /** SQL expression for the end of a GRANT statement, given a row `a` of `aclexplode`. */
 export const GRANT_TARGET_SQL = `${GRANTEE_SQL} || case when a.is_grantable then ' with grant option' else '' end`
 

@@ -33,7 +33,19 @@ interface LiveForeignKey {
   match: string
   /** The ON DELETE action, if it changes the referencing rows instead of deleting them. */
   resetAction: 'SET NULL' | 'SET DEFAULT' | null
+  /** See {@link ORPHANS_QUERY_SQL}. */
+  orphansQuery: string
 }
+
+/** SQL expression for a query that a user can run to list the rows that violate the foreign key `k`. */
+export const ORPHANS_QUERY_SQL = `(select format('select c.* from %s c where num_nulls(%s) = 0 and not exists (select from %s p where %s)',
+    k.conrelid::regclass, string_agg(format('c.%I', own.attname), ', '), k.confrelid::regclass, string_agg(format('p.%I = c.%I', other.attname, own.attname), ' and '))
+  from unnest(k.confkey, k.conkey) pair (referenced, referencing), pg_attribute other, pg_attribute own
+  where (other.attrelid, other.attnum, own.attrelid, own.attnum) = (k.confrelid, referenced, k.conrelid, referencing))`
+
+/** Says what to do before a foreign key that rows violate can be validated. */
+export const formatOrphanAdvice = ({ orphansQuery }: { orphansQuery: string }): string =>
+  `First insert the missing parents, or change or delete the rows that this query lists: ${orphansQuery};`
 
 const buildColumnsSql = (table: string, numbers: string) => `array(select quote_ident(attname)
   from unnest(${numbers}) with ordinality key (number, at) join pg_attribute on (attrelid, attnum) = (${table}, number) order by at)`
@@ -55,8 +67,9 @@ const buildKeysSql = (
   side: 'conrelid' | 'confrelid',
 ) => `select confrelid::regclass::text as parent, conrelid::regclass::text as child,
     ${buildColumnsSql('conrelid', 'conkey')} as columns, ${buildColumnsSql('confrelid', 'confkey')} as "referencedColumns",
-    (${MATCH_SQL}) as match, case confdeltype when 'n' then 'SET NULL' when 'd' then 'SET DEFAULT' end as "resetAction"
-  from pg_constraint where contype = 'f' and conparentid = 0 and ${side} in (
+    (${MATCH_SQL}) as match, case confdeltype when 'n' then 'SET NULL' when 'd' then 'SET DEFAULT' end as "resetAction",
+    ${ORPHANS_QUERY_SQL} as "orphansQuery"
+  from pg_constraint k where contype = 'f' and conparentid = 0 and ${side} in (
     select to_regclass($1) union select relid from pg_partition_tree(to_regclass($1)) union select pg_partition_ancestors(to_regclass($1)))
   order by 2, conname`
 
@@ -180,13 +193,16 @@ async function deselectOrphans(sessions: TableRestoreSessions, tracker: LossTrac
   } while (removed > 0)
 }
 
-/** Returns an SQL condition for the selected rows whose parent neither exists nor comes back, if that can be checked. */
+/**
+ * Returns an SQL condition for the selected rows whose parent neither exists nor comes back. Returns false if there are
+ * none, and undefined if that cannot be checked.
+ */
 async function findOrphans(
   sessions: TableRestoreSessions,
   key: LiveForeignKey,
   { plan, selected }: Pick<MissingRows, 'plan' | 'selected'>,
   parentRows: MissingRows | undefined,
-): Promise<string | undefined> {
+): Promise<string | false | undefined> {
   const parent = await findTable(sessions.live, key.parent)
   if (!parent || key.child !== plan.target || (!parentRows && parent.isPartitioned)) return undefined
   const own = pickColumns(plan.table, key.columns)
@@ -197,7 +213,7 @@ async function findOrphans(
   const values = key.columns.map((name) => `t.${name}`).join(', ')
   const needsParent = `num_nulls(${values}) = 0 and not ${parentRows ? refersToSql(key, parentRows) : 'false'}`
   const from = `(select distinct ${values} from ${selected} and ${needsParent}) t (${key.referencedColumns.join(', ')})`
-  if ((await countRows(sessions.restored, from)) === 0) return undefined
+  if ((await countRows(sessions.restored, from)) === 0) return false
   const parents = await readLiveRows(sessions, parent, { from, key: referenced, isUnique: true })
   return `${needsParent} and not exists (select from ${parents} l where l.key = ${buildRowTextSql(key.columns)})`
 }
@@ -211,11 +227,13 @@ export async function describeMissingParents(
   const sentences: string[] = []
   for (const key of await queryRows<LiveForeignKey>(sessions.live, buildKeysSql('conrelid'), rows.plan.target)) {
     const isOrphan = !isRestored(key.parent) && (await findOrphans(sessions, key, rows, undefined))
+    if (isOrphan === undefined)
+      sentences.push(`The copy-back is refused if ${key.parent} lacks the parent of a row, which was not checked`)
     const count = isOrphan ? await countRows(sessions.restored, `${rows.selected} and ${isOrphan}`) : 0
     if (count > 0)
       sentences.push(
         `Restore ${key.parent} first: it lacks the parent of ${plural(count, 'row')}, so the copy-back would be refused`,
       )
   }
-  return sentences
+  return [...new Set(sentences)]
 }

@@ -9,11 +9,13 @@ import { type Client, queryColumn } from '../../postgres/connection/client.ts'
 import { buildRowTextSql, countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { findMergeProblem, type MergePlan } from './choose-strategy.ts'
 import { buildDigestSql, listSearchableColumns, readLiveRows } from './compare-rows.ts'
+import type { WrittenValues } from './find-large-objects.ts'
 import { listIncomingKeys } from './related-tables.ts'
 import { loadRows, saveRows } from './row-files.ts'
 import { readSampleRows } from './sample-rows.ts'
 import { createStagingTable, formatColumnDefinitions, type RowsToCopy, type StagedRows } from './stage-rows.ts'
 import { findTable, pickColumns, type TableColumn, type TableInfo } from './table-info.ts'
+import { describeRefusal, describeUnchecked, findViolations, requireFittingTypes } from './violations.ts'
 
 /** The SQL names of the columns to revert, and of the key that identifies their rows. */
 export interface RevertedColumns {
@@ -125,7 +127,7 @@ export const loadRevert = async (restored: Client, table: TableInfo, revert: Sav
  * Compares the saved values with the live table.
  *
  * @returns FROM clauses with the alias `t`: all saved rows, those that lack an old value (`lost`), those that still have
- *   a wrong value (`wrong`), and those that have a third value (`edited`).
+ *   a wrong value (`wrong`), and those that have a third value (`edited`). `written` has the rows of `wrong` by column.
  */
 export async function compareRevert(sessions: TableRestoreSessions, plan: MergePlan, revert: SavedRevert) {
   const all = await loadRevert(sessions.restored, plan.table, revert)
@@ -133,17 +135,25 @@ export async function compareRevert(sessions: TableRestoreSessions, plan: MergeP
   const lookup = { from: all, key: pickColumns(plan.table, plan.key), isUnique: true }
   const liveRows = await readLiveRows(sessions, plan.existing, { ...lookup, digests: names.map((name) => [name]) })
 
-  const whereAny = (test: (live: string, old: string, wrong: string) => string) => {
-    const tests = names.map((name, index) => {
+  const whereAny = (test: (live: string, old: string, wrong: string) => string, only?: string) => {
+    const tests = names.flatMap((name, index) => {
+      if (name !== (only ?? name)) return []
       const [old, wrong] = [buildDigestSql([name]), buildDigestSql([getWrongName(index)])]
       return `${old} <> ${wrong} and ${test(`l.digest_${index}`, old, wrong)}`
     })
     return `${all} left join ${liveRows} l on l.key = ${buildRowTextSql(plan.key)} where (${tests.join(' or ')})`
   }
+  const isWrong = (live: string, _: string, wrong: string) => `${live} = ${wrong}`
+  const written: WrittenValues[] = names.map((column) => ({
+    table: plan.table.name,
+    column,
+    from: whereAny(isWrong, column),
+  }))
   return {
     all,
+    written,
     lost: whereAny((live, old) => `${live} is distinct from ${old}`),
-    wrong: whereAny((live, _, wrong) => `${live} = ${wrong}`),
+    wrong: whereAny(isWrong),
     edited: whereAny((live, old, wrong) => `${live} not in (${old}, ${wrong})`),
   }
 }
@@ -161,20 +171,51 @@ export async function buildUndoesSql(restored: Client, table: TableInfo, earlier
   return `exists (select from (${rows}) e (digest) where e.digest = ${isMistake ? old : wrong})`
 }
 
+/** Limits a plan to the columns that a revert writes. */
+const toRevertedColumns = (plan: MergePlan, { columns }: RevertedColumns): MergePlan => ({
+  ...plan,
+  table: { ...plan.table, columns: pickColumns(plan.table, columns) },
+})
+
+/** Query for the constraints and unique indexes on the columns `$2` of the tables `$1`, except for NOT NULL. */
+const COLUMN_CONSTRAINTS_SQL = `select distinct coalesce('the constraint ' || quote_ident(conname), 'the index ' || indexrelid::regclass::text)
+  from pg_attribute join pg_depend on (refclassid, refobjid, refobjsubid) = ('pg_class'::regclass, attrelid, attnum)
+    left join pg_constraint k on (classid, objid) = ('pg_constraint'::regclass, k.oid) and contype <> 'n'
+    left join pg_index on (classid, objid) = ('pg_class'::regclass, indexrelid) and (indisunique or indisexclusion)
+  where attrelid = any($1::regclass[]) and quote_ident(attname) = any($2) and num_nonnulls(conname, indexrelid) > 0 order by 1`
+
 /** Counts the rows that a revert would change and leave, and reads a sample. */
 export async function previewRevert(sessions: TableRestoreSessions, plan: MergePlan, revert: SavedRevert) {
   const count = (from: string) => countRows(sessions.restored, from)
-  const { lost, wrong, edited } = await compareRevert(sessions, plan, revert)
+  const { lost, wrong, edited, written } = await compareRevert(sessions, plan, revert)
   const counts = { lost: await count(lost), restored: await count(wrong), edited: await count(edited) }
   const changes = revert.newRows
     ? [`The backup lacks ${plural(revert.newRows, 'newer row')}, which may have wrong values too`]
     : []
   if (counts.restored === 0) return { counts, changes, isUnchanged: true as const }
 
+  // The constraints of the table may need the other columns of the live rows, so they are only named.
+  const reverted = toRevertedColumns(plan, revert)
+  const violations = await findViolations(sessions, reverted, wrong, { isRevert: true })
+  const refusal = describeRefusal(violations)
+  if (refusal)
+    return {
+      counts: { ...counts, restored: 0 },
+      changes: [`The revert would be refused: ${refusal.reason}. ${refusal.next}`],
+    }
+  const names = reverted.table.columns.map(({ name }) => name)
+  const constraints = await queryColumn(sessions.live, COLUMN_CONSTRAINTS_SQL, plan.existing.tree, names)
+  changes.push(...describeUnchecked([...violations, ...constraints.map((name) => ({ name, rows: undefined }))]))
+
   const columns = listSavedColumns(plan.table, revert)
   const sample = await readSampleRows(sessions.restored, { name: plan.target, columns }, wrong)
   const labels = [...revert.key, ...revert.columns.flatMap((name) => [`${name} to restore`, `${name} to replace`])]
-  return { counts, changes, sample: { ...sample, columns: labels.slice(0, sample.columns.length).map(printable) } }
+  return {
+    counts,
+    changes,
+    written,
+    sample: { ...sample, columns: labels.slice(0, sample.columns.length).map(printable) },
+  }
 }
 
 /** Returns the rows of a revert for the transaction of a copy-back. */
@@ -183,8 +224,9 @@ export async function selectRevertedRows(
   plan: MergePlan,
   revert: SavedRevert,
 ): Promise<RowsToCopy> {
-  const { lost: from } = await compareRevert(sessions, plan, revert)
-  const rows = { from, to: { ...plan.existing, columns: listSavedColumns(plan.existing, revert) } }
+  const { lost: from, wrong, written } = await compareRevert(sessions, plan, revert)
+  await requireFittingTypes(sessions, toRevertedColumns(plan, revert), wrong)
+  const rows = { from, written, to: { ...plan.existing, columns: listSavedColumns(plan.existing, revert) } }
   return { ...rows, stage: () => stageRevert(sessions, plan, revert, rows) }
 }
 

@@ -25,6 +25,7 @@ import { type RelatedTable, selectRelatedRows } from './related-tables.ts'
 import { loadRows, saveRows } from './row-files.ts'
 import { hasRestartedSequence, requireNoReusedKeys } from './sequences.ts'
 import { rereadTables, type TableInfo } from './table-info.ts'
+import { excludeRenumberedRows, type Renumbering } from './unique-conflicts.ts'
 
 /** The databases of a table restore, and the rows that it is about. Table names are normalized by `unquoteKeywords`. */
 export interface TableRestoreScope extends TableRestoreDatabases {
@@ -51,7 +52,10 @@ interface SelectedRows {
   unselected: number
   /** The number of requested rows that the live table has with other values. */
   changed: number
+  renumbering?: Renumbering
 }
+
+type TableChanges = Pick<SelectedRows, 'changed' | 'renumbering'>
 
 /** The result of comparing the requested tables, and those that refer to them, with the live database. */
 export interface RowSelection {
@@ -116,7 +120,7 @@ async function compareTables(sessions: TableRestoreSessions, scope: TableRestore
   const selection = { ...createEmptySelection(), requested: tables.map(toKey), isFinal: true }
 
   // The requested tables get the missing rows that match the condition.
-  const changes = new Map<string, number>()
+  const changes = new Map<string, TableChanges>()
   for (const table of tables) {
     const condition = getCondition(scope, table)
     const loss = await tracker.compare(table, { allowsNoKey: condition.where !== undefined })
@@ -124,7 +128,8 @@ async function compareTables(sessions: TableRestoreSessions, scope: TableRestore
     const matches = await matchCondition(restored, table, condition, `${table.name} t`)
     await loss.mark(true, matches)
     const changed = await countRows(restored, `${loss.changed} and ${matches}`)
-    changes.set(table.name, changed)
+    const renumbering = await excludeRenumberedRows(sessions, loss, countOmittedRows(scope, table))
+    changes.set(table.name, { changed, renumbering })
     if (changed > 0 && (await hasRestartedSequence(sessions, loss.plan))) selection.isFinal = false
   }
   selection.rows = await saveKeys(sessions, scope, tracker, changes)
@@ -144,17 +149,26 @@ async function saveKeys(
   { restored }: TableRestoreSessions,
   { dir }: TableRestoreScope,
   tracker: LossTracker,
-  changes: ReadonlyMap<string, number>,
+  changes: ReadonlyMap<string, TableChanges>,
 ) {
   const rows: RowSelection['rows'] = {}
   for (const { plan, selected, count, selectedCount } of tracker.list()) {
     const columns = listIdentifyingColumns(plan)
     const path = await saveRows(restored, `(select ${buildRowTextSql(columns)} from ${selected})`, dir)
-    const changed = changes.get(plan.table.name) ?? 0
-    rows[toKey(plan.table)] = { columns, path, unselected: count - selectedCount, changed }
+    rows[toKey(plan.table)] = {
+      columns,
+      path,
+      unselected: count - selectedCount,
+      changed: 0,
+      ...changes.get(plan.table.name),
+    }
   }
   return rows
 }
+
+/** Returns what the selection has found out about renumbered rows of a table. */
+export const getRenumbering = ({ rows }: RowSelection, table: TableInfo): Renumbering =>
+  rows[toKey(table)]?.renumbering ?? {}
 
 /** Returns the related tables that refer to `tables`, directly or indirectly, and are not among them. */
 export function listOmittedRelatedTables({ related }: RowSelection, tables: readonly TableInfo[]): RelatedTable[] {

@@ -4,9 +4,11 @@
  */
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { queryColumn, queryRows } from '../../postgres/connection/client.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import { findSequencePosition } from './referrers.ts'
 import type { TableInfo } from './table-info.ts'
 
 /** Query for the sequences that supply column values to the tables in `$1` and to their partitioned ancestors. */
@@ -40,22 +42,26 @@ async function pairSequences(
 }
 
 /**
- * Returns the live sequences that are behind their values in the backup. Each result includes a statement that advances
- * the sequence and never lowers it.
+ * Returns the live sequences that are behind their values in the backup. `buildAdvanceSql` returns a statement that
+ * advances the sequence, by default to that value, and never lowers it.
  */
 async function findRestartedSequences(sessions: TableRestoreSessions, { table }: TableRestorePlan) {
   const { restored, live } = sessions
-  const found: { name: string; advance: string }[] = []
+  const found: { old: string; name: string; buildAdvanceSql(value?: string): string }[] = []
   const pairs = new Map((await pairSequences(sessions, table)).map((pair) => [JSON.stringify(pair), pair]))
   for (const { old, name } of pairs.values()) {
     const findSequence = 'select seqrelid from pg_sequence where seqrelid = to_regclass($1) and not seqcycle'
     const [oid] = await queryColumn<number>(live, findSequence, name)
     if (oid === undefined) continue
     const [last] = await queryColumn<string | null>(restored, 'select pg_sequence_last_value($1)', old)
-    const isBehind = `from ${name} join pg_sequence on seqrelid = ${oid}
-      where sign(${last}::numeric - last_value) = sign(seqincrement::numeric) or last_value = ${last} and not is_called`
-    if ((await live.query(`select ${isBehind}`)).rowCount)
-      found.push({ name, advance: `select setval(${oid}, ${last}) ${isBehind}` })
+    const isBehind = (value = last) => `from ${name} join pg_sequence on seqrelid = ${oid}
+      where sign(${value}::numeric - last_value) = sign(seqincrement::numeric) or last_value = ${value} and not is_called`
+    if ((await live.query(`select ${isBehind()}`)).rowCount)
+      found.push({
+        old,
+        name,
+        buildAdvanceSql: (value) => `select setval(${oid}, ${value ?? last}) ${isBehind(value)}`,
+      })
   }
   return found
 }
@@ -89,10 +95,17 @@ export async function requireNoReusedKeys(
 /**
  * Advances each live sequence that is behind its value in the backup, for example after TRUNCATE … RESTART IDENTITY.
  * When merging into an existing table, locks the table against concurrent inserts during the change.
+ *
+ * @returns A warning for each referring column that the sequence may not have passed.
  */
-export async function advanceSequences(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<void> {
-  if (plan.way === 'new table') return
+export async function advanceSequences(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<Warning[]> {
+  if (plan.way === 'new table') return []
   const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''
-  for (const { advance } of await findRestartedSequences(sessions, plan))
-    await sessions.live.query(`begin; ${lock} ${advance}; commit`)
+  const warnings: Warning[] = []
+  for (const { old, buildAdvanceSql } of await findRestartedSequences(sessions, plan)) {
+    const position = await findSequencePosition(sessions, plan.table, old)
+    await sessions.live.query(`begin; ${lock} ${buildAdvanceSql(position.value)}; commit`)
+    warnings.push(...position.warnings)
+  }
+  return warnings
 }

@@ -19,6 +19,7 @@ import {
 import { findTable, pickColumns, type TableColumn, type TableInfo } from './table-info.ts'
 import { buildDigestSql, listSearchableColumns } from './compare-rows.ts'
 import { matchCondition } from './condition.ts'
+import type { WrittenValues } from './find-large-objects.ts'
 import { findRowsToMerge, getCondition, type RowSelection, type TableRestoreScope } from './select-rows.ts'
 
 export interface StagedRows {
@@ -37,6 +38,8 @@ export interface RowsToCopy {
   /** A FROM clause that selects the rows in the restored instance, with the table alias `t`. */
   from: string
   to: TableInfo
+  /** The values that are written, for finding their large objects. */
+  written: WrittenValues[]
   /** The key of a merge. If it is not empty, a row is skipped if a live row has the same unique value. */
   key?: string[]
   /** Replaces {@link stageRows} for rows that are not inserted. */
@@ -58,23 +61,23 @@ export async function selectRowsToCopy(
     )
     const { missing } = await findRowsToMerge(sessions, scope, selection, plan)
     const partitionChanges = await findPartitionChanges(sessions, plan, missing)
-    return [{ from: missing, to: { ...plan.existing, columns }, key: plan.key, partitionChanges }]
+    const written = [{ table: table.name, from: missing }]
+    return [{ from: missing, written, to: { ...plan.existing, columns }, key: plan.key, partitionChanges }]
   }
 
   const matches = await matchCondition(sessions.restored, table, getCondition(scope, table), `${table.name} t`)
   if (plan.way === 'new table') {
     const columns = table.columns.filter(({ virtualExpression }) => virtualExpression === null)
-    return [{ from: `${table.name} t where ${matches}`, to: { ...table, name: target, columns } }]
+    const from = `${table.name} t where ${matches}`
+    return [{ from, written: [{ table: table.name, from }], to: { ...table, name: target, columns } }]
   }
   const all: RowsToCopy[] = []
   // PostgreSQL routes inserted rows to partitions, but not to inheritance children.
   for (const name of table.isPartitioned ? [table.name] : table.tree) {
     const member = await findTable(sessions.restored, name)
-    if (member)
-      all.push({
-        from: `${member.isPartitioned ? '' : 'only '}${name} t where ${matches}`,
-        to: { ...table, name, columns: getWritableColumns(member) },
-      })
+    if (!member) continue
+    const from = `${member.isPartitioned ? '' : 'only '}${name} t where ${matches}`
+    all.push({ from, written: [{ table: name, from }], to: { ...table, name, columns: getWritableColumns(member) } })
   }
   return all
 }
@@ -142,8 +145,11 @@ const DISK_USAGE_FACTOR = 5
 export async function requireLiveDiskSpace(
   { restored, live }: TableRestoreSessions,
   all: readonly RowsToCopy[],
+  largeObjects: readonly number[],
 ): Promise<void> {
-  let need = 0
+  // A large object is written once, and once more to the WAL.
+  const objectsSql = 'select coalesce(sum(length(data)), 0) from pg_largeobject where loid = any($1::oid[])'
+  let need = 2 * Number(await queryColumn(restored, objectsSql, largeObjects))
   for (const { from, to } of all) {
     // A reference to the whole row would evaluate virtual columns.
     const sizeSql = `select coalesce(sum(pg_column_size(row(${to.columns.map(({ name }) => `t.${name}`).join(', ')}))), 0) from ${from}`

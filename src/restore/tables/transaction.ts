@@ -12,11 +12,13 @@ import { type Client, queryColumn } from '../../postgres/connection/client.ts'
 import { readJson } from '../../util/filesystem/durable-files.ts'
 import { buildOwnerGrantSql, type TableDdl } from './ddl.ts'
 import { insertOutsideDefaults } from './changed-partitions.ts'
-import { getTargetOwner, type TableRestorePlan } from './choose-strategy.ts'
+import { getTargetOwner, INTO_HINT, type TableRestorePlan } from './choose-strategy.ts'
+import { createLargeObjects, requireLargeObjects } from './create-large-objects.ts'
+import type { LargeObjectPlan } from './find-large-objects.ts'
 import { applyGrants } from './privileges.ts'
 import { changeExclusions } from './publications.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from '../../postgres/privileges/run-as-owner.ts'
-import { LIVE_LOCK_TIMEOUT } from '../../postgres/restore/restore-sessions.ts'
+import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import type { StagedRows } from './stage-rows.ts'
 import { changedRowsError, disableTriggers, findLiveTriggers, requireNoRelatedInserts } from './triggers.ts'
 import type { TriggerEvent } from './table-info.ts'
@@ -50,20 +52,26 @@ interface WriteTablesOptions extends TransactionOptions {
    * them.
    */
   losses: Pick<CopiedTables, 'warnings' | 'relatedTables'>
+  largeObjects: LargeObjectPlan
 }
-
-export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 
 /**
  * Creates and fills all target tables in one transaction of the live database. The rows must already have been read
  * from the backup, so that the transaction does not hold locks while waiting for them.
  */
 export async function writeTables(
-  live: Client,
+  sessions: TableRestoreSessions,
   all: readonly PreparedTable[],
   options: WriteTablesOptions,
 ): Promise<CopiedTables> {
+  const { live } = sessions
+  const { largeObjects } = options
   await live.query('begin')
+
+  // Large objects come first, because no table is locked yet, and a trigger may read them.
+  const [fallbackOwner = ''] = all.map(({ plan }) => getTargetOwner(plan))
+  const objectWarnings = await createLargeObjects(sessions, largeObjects.missing, fallbackOwner)
+
   const revokes: string[] = []
   for (const { plan, schema, relations, beforeRows } of all) {
     for (const sql of schema) await live.query(sql)
@@ -86,6 +94,13 @@ export async function writeTables(
   const copied = await writeRows(live, all, options)
   for (const sql of enableTriggers) await live.query(sql)
   if (options.triggers) await requireSameRows(live, all, copied, options)
+  await requireLargeObjects(sessions, largeObjects)
+  copied.warnings.push(...largeObjects.warnings, ...objectWarnings)
+  if (largeObjects.missing.length > 0)
+    copied.notes = [
+      ...(copied.notes ?? []),
+      `${plural(largeObjects.missing.length, 'large object')} came back with the rows`,
+    ]
   for (const table of all) {
     await runAsOwner(live, getTargetOwner(table.plan), table.afterRows, { isDefinition: true })
     copied.warnings.push(...table.warnings, ...(await applyAccess(live, table)))

@@ -15,6 +15,7 @@ import {
   qualifiedEntryName,
   type TocEntry,
 } from '../../../postgres/backup/dump-toc.ts'
+import { LARGE_OBJECT_COLUMNS_SQL } from '../../../postgres/restore/column-types.ts'
 import type { RestoreJob } from '../../../driver-kit/job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { rethrowOutOfMemory } from './index-memory.ts'
@@ -171,7 +172,12 @@ export async function restoreContents(load: LoadJob, archive: LocalArchive): Pro
 
   // All definitions are restored, because the selected tables may need any of them.
   const tables = resolveTableNames(archive.entries, load.tables, load.manifest)
-  const selected = entries.filter((entry) => !isData(entry) || isDataOfTables(tables, entry))
+  const hasObjects = await needsLargeObjects(load, entries, tables)
+  const selected = entries.filter((entry) => {
+    if (!isData(entry) || isDataOfTables(tables, entry)) return true
+    // A copy-back always needs the list of large objects, to notice references in columns of other types.
+    return entry.kind === 'BLOBS' ? hasObjects : tables.size > 0 && !entry.kind.endsWith(' DATA')
+  })
   const hasPartitions = selected.some((entry) => entry.kind === 'TABLE ATTACH' && tables.has(qualifiedEntryName(entry)))
   const problems = await (hasPartitions ? restoreKeysFirst : restoreRows)(load, archive, selected)
 
@@ -390,6 +396,16 @@ function resolveTableNames(
   return found
 }
 
+/** Returns true if the dump has large objects, and a column of the tables refers to such objects. */
+async function needsLargeObjects(load: LoadJob, entries: readonly TocEntry[], tables: ReadonlySet<string>) {
+  if (tables.size === 0 || !entries.some(({ kind }) => kind === 'BLOBS')) return false
+
+  // A table whose name cannot be looked up counts too, because a copy-back would otherwise copy empty objects.
+  const hasNoneSql = `select where not exists (${LARGE_OBJECT_COLUMNS_SQL})
+    and not exists (select from unnest($1::text[]) name where to_regclass(name) is null)`
+  return (await withLoadSession(load, (client) => queryByName(client, hasNoneSql, [[...tables]]))).length === 0
+}
+
 const isDataOfTables = (tables: ReadonlySet<string>, entry: TocEntry): boolean =>
   entry.kind === 'TABLE DATA' && tables.has(qualifiedEntryName(entry))
 
@@ -419,6 +435,14 @@ export async function estimateDumpFraction(
 ): Promise<number> {
   const archive = findSplitArchive(manifest)
   if (!archive) return 1
-  const ids = findDataEntryIds(await readTocEntries(archive, artifacts), names, manifest)
+  const entries = await readTocEntries(archive, artifacts)
+  const ids = findDataEntryIds(entries, names, manifest)
+
+  // Without a server, only the usual types of a column that refers to large objects can be recognized.
+  const tables = resolveTableNames(entries, names, manifest)
+  const hasObjects = entries.some(
+    (entry) => entry.kind === 'TABLE' && tables.has(qualifiedEntryName(entry)) && /\S[ .](?:oid|lo)\b/.test(entry.sql),
+  )
+  for (const { id, kind } of entries) if (hasObjects && kind === 'BLOBS') ids.add(id)
   return archive.blocks.reduce((sum, { id, length }) => sum + (ids.has(id) ? length : 0), 0) / manifest.sizeBytes
 }
