@@ -108,9 +108,12 @@ const ENGINES_RELEASES = {
   pgbouncer: ['trixie', 'pgbouncer', 'usr/sbin/pgbouncer'],
 } as const
 
+/** Used in place of a Debian release name for packages from conda-forge. */
+export const CONDA = 'conda-forge'
+
 /**
- * Optional programs from other Debian releases: other versions of PostgreSQL, pgBackRest, age and RocksDB, and the
- * Valkey server.
+ * Optional programs from other Debian releases: other versions of PostgreSQL, pgBackRest, age and RocksDB, the
+ * Valkey server, and rclone.
  */
 const OPTIONAL_RELEASES = {
   // The newest minor release from the security updates, which the system may not have yet.
@@ -126,6 +129,8 @@ const OPTIONAL_RELEASES = {
   'valkey-server': ['forky', 'valkey-server', 'usr/bin/valkey-server'],
   'valkey-cli': ['forky', 'valkey-server', 'usr/bin/valkey-cli'],
   'valkey-check-rdb': ['forky', 'valkey-server', 'usr/bin/valkey-check-rdb'],
+  // Debian's rclone is too old for `serve s3`.
+  'rclone-s3': [CONDA, 'rclone=1.73', 'bin/rclone'],
 } as const
 
 /**
@@ -155,8 +160,17 @@ const EXTENSION_PACKAGES = [
  */
 const EXTENSION_SERVERS = [withExtensions(17, 'trixie', ['periods']), withExtensions(18, 'forky', ['pg-ivm'])]
 
-/** Used in place of a Debian release name for packages from conda-forge. */
-export const CONDA = 'conda-forge'
+/** Ceph's S3 gateway, with the monitor and the storage daemon that it needs. */
+const CEPH_GATEWAYS = Object.entries({ 'ceph-18': 'trixie', 'ceph-20': 'forky' }).map(([name, release]) => ({
+  name,
+  from: {
+    release,
+    package: 'radosgw',
+    path: 'usr/bin/radosgw',
+    extras: ['ceph-mon', 'ceph-osd', 'ceph-base', 'ceph-common'],
+  },
+  install: `npm run toolbox -- ${name}`,
+}))
 
 /** PostgreSQL versions that only the compatibility test (`npm run matrix`) needs. */
 const MATRIX_RELEASES = {
@@ -233,6 +247,7 @@ export const OPTIONAL: readonly ToolboxProgram[] = [
   ...pinnedPrograms(OPTIONAL_PINNED),
   ...releasePrograms(OPTIONAL_RELEASES),
   ...EXTENSION_SERVERS,
+  ...CEPH_GATEWAYS,
 ]
 
 /** The load balancer of a Patroni cluster. */

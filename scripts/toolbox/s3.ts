@@ -141,7 +141,8 @@ function versityCommand(
   }
 }
 
-function isHealthy(url: string, caFile: string | undefined): Promise<boolean> {
+/** Returns true if a GET request to the URL is answered with the status 200. */
+export function isHealthy(url: string, caFile: string | undefined): Promise<boolean> {
   return new Promise((resolve) => {
     const request = caFile
       ? httpsRequest(url, { agent: new HttpsAgent({ ca: readFileSync(caFile), keepAlive: false }), timeout: 5_000 })
@@ -159,7 +160,11 @@ function isHealthy(url: string, caFile: string | undefined): Promise<boolean> {
 
 type S3Access = Pick<S3Server, 'endpoint' | 'caFile' | 'accessKeyId' | 'secretAccessKey'>
 
-const ensureBucket = (access: S3Access, name: string, objectLock: boolean): Promise<void> =>
+/** The members that all S3 servers of the toolbox share. */
+export type S3Endpoint = S3Access & Pick<S3Server, 'createBucket' | 'stop'>
+
+/** Creates a bucket unless it exists. */
+export const ensureBucket = (access: S3Access, name: string, objectLock: boolean): Promise<void> =>
   withS3(access, async (client) => {
     try {
       await client.send(

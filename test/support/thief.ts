@@ -7,12 +7,12 @@ import {
   PutObjectCommand,
   PutObjectLockConfigurationCommand,
 } from '@aws-sdk/client-s3'
-import type { S3Server } from '../../scripts/toolbox/s3.ts'
+import type { S3Endpoint } from '../../scripts/toolbox/s3.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { createS3Client } from '../../src/repository/stores/s3/client.ts'
 
 /** Creates a bucket with versioning. With `isLocked`, every version is locked for a day. */
-export async function createVersionedBucket(server: S3Server, Bucket: string, isLocked = true) {
+export async function createVersionedBucket(server: S3Endpoint, Bucket: string, isLocked = true) {
   await server.createBucket(Bucket, { objectLock: true })
   const { endpoint, caFile } = server
   const options = { bucket: Bucket, region: 'us-east-1', prefix: '', endpoint, caFile, credentials: { ...server } }
