@@ -36,7 +36,13 @@ const PRIORITY_BY_KIND: Partial<Record<PointKind, OperationKind>> = {
  * Errors after which a backup goes to the next repository. The last two result from a missing folder or an unmounted
  * disk.
  */
-const UNAVAILABLE_REPOSITORY_CODES = ['STORE_UNREACHABLE', 'STORE_DENIED', 'NOT_FOUND', 'REPOSITORY_MISMATCH']
+const UNAVAILABLE_REPOSITORY_CODES = [
+  'STORE_UNREACHABLE',
+  'STORE_DENIED',
+  'SPACE_SHORT',
+  'NOT_FOUND',
+  'REPOSITORY_MISMATCH',
+]
 
 /**
  * Backs up a source as one recovery point, or as one for each pgBackRest repository. If the source's own repository is

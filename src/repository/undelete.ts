@@ -2,7 +2,9 @@
  * Finds objects that were hidden by a delete marker or overwritten, and plans how to make them current again.
  *
  * Holdfast never overwrites an object, and deletes by version ID. So in its own keys, every delete marker and second
- * version is the work of another program, and a pruned object has no version that could come back.
+ * version is the work of another program, and a pruned object has no version that could come back. The exceptions are
+ * its tests of conditional writes, which leave a second version in a store that fails them: the probes of `doctor`,
+ * and the reservation of a backup. A move also overwrites the repository ID.
  */
 import { createHash } from 'node:crypto'
 import { buffer } from 'node:stream/consumers'
@@ -17,6 +19,7 @@ import { parsePointKey } from './catalog/layout.ts'
 import { parseSignedRecord, needsUpgrade } from './catalog/signed-records.ts'
 import type { Verifier } from './catalog/signing.ts'
 import { openStore } from './stores/open.ts'
+import { PROBE_ROOT } from './stores/probe.ts'
 import { REPOSITORY_ID_KEY } from './stores/repository-id.ts'
 import type { ObjectHistory, ObjectVersion, Store } from './stores/store.ts'
 import { requireVersions, selectVersion } from './stores/versions.ts'
@@ -29,6 +32,9 @@ interface UndeleteStep {
 }
 
 type Histories = AsyncIterable<ObjectHistory> | ObjectHistory[]
+
+/** Matches the objects of `doctor`, also if the listing starts above the repository. */
+const isProbeObject = ({ key }: ObjectHistory): boolean => `/${key}`.includes(`/${PROBE_ROOT}`)
 
 /** Lists the histories of Holdfast's own keys. Other programs may share the bucket. */
 export async function* listOwnHistories(store: Store): AsyncGenerator<ObjectHistory> {
@@ -61,6 +67,7 @@ export async function planUndelete(store: Store, histories: Histories, time: num
   }
   const steps: UndeleteStep[] = []
   await forEachConcurrently(histories, 8, async (history) => {
+    if (isProbeObject(history)) return
     const current = history.versions.find(({ isCurrent }) => isCurrent)
     const version = selectVersion(history, time) ?? history.versions.findLast(({ modified }) => +modified > time)
     if (!version) return
@@ -83,11 +90,21 @@ function isSignedKey(key: string): boolean {
 export async function findHiddenObjects(histories: Histories): Promise<{ count: number; asOf: string } | undefined> {
   let count = 0
   let first = Number.POSITIVE_INFINITY
-  for await (const { versions, markers } of histories) {
+  for await (const history of histories) {
+    const { key, versions, markers } = history
     const original = versions.at(-1)
-    if (!original || versions.some(({ isCurrent, etag }) => isCurrent && etag === original.etag)) continue
+    if (!original || isProbeObject(history)) continue
+
+    // A repeated write is no change. With SSE-KMS it has another ETag, so that is not compared for a reservation.
+    const isReservation = parsePointKey(key)?.kind === 'reservation'
+    const isUnchanged = ({ etag }: ObjectVersion) => isReservation || etag === original.etag
+    if (versions.some((version) => version.isCurrent && isUnchanged(version))) continue
     count += 1
-    for (const change of [...versions, ...markers]) if (change !== original) first = Math.min(first, +change.modified)
+
+    // A move that was given up has overwritten the repository ID, and then written it again.
+    const suspects = key === REPOSITORY_ID_KEY ? versions.slice(0, versions.findIndex(isUnchanged)) : versions
+    for (const change of [...suspects.filter((version) => !isUnchanged(version)), ...markers])
+      first = Math.min(first, +change.modified)
   }
   return Number.isFinite(first) ? { count, asOf: new Date(first - 1).toISOString() } : undefined
 }

@@ -29,7 +29,7 @@ async function collect<T>(items: AsyncIterable<T>): Promise<T[]> {
 interface Expectations {
   keepsChecksum: boolean
   /**
-   * False for SeaweedFS, which lists a folder before its siblings and does not validate a completed upload against the
+   * False for SeaweedFS, which does not validate a completed upload against the
    * declared size and checksum.
    */
   strict?: boolean
@@ -37,6 +37,10 @@ interface Expectations {
   many?: number
   /** True for a store that cannot list or abort the uploads of other processes, and discards them by itself. */
   expiresUploads?: boolean
+  /** The ways of writing for which the server ignores `If-None-Match`. The emulation refuses only later writes. */
+  emulates?: ('put' | 'upload')[]
+  /** True for a server that ignores checksums and declared sizes. `doctor` must report that. */
+  ignoresChecksums?: boolean
 }
 
 export function storeConformance(name: string, start: () => Promise<StoreUnderTest>, expectations: Expectations): void {
@@ -94,14 +98,15 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(String(await readObject(store, key))).toBe('first')
       })
 
-      it('lets exactly one of several concurrent conditional puts succeed', async () => {
-        const key = fresh()
-        const bodies = Array.from({ length: 8 }, (_, number) => `writer ${number}`)
-        const outcomes = await Promise.all(bodies.map((body) => put(key, body).catch(() => 'failed' as const)))
-        const winners = bodies.filter((_, index) => outcomes[index] === 'created')
-        expect(winners).toHaveLength(1)
-        expect(String(await readObject(store, key))).toBe(winners[0])
-      })
+      if (!expectations.emulates?.includes('put'))
+        it('lets exactly one of several concurrent conditional puts succeed', async () => {
+          const key = fresh()
+          const bodies = Array.from({ length: 8 }, (_, number) => `writer ${number}`)
+          const outcomes = await Promise.all(bodies.map((body) => put(key, body).catch(() => 'failed' as const)))
+          const winners = bodies.filter((_, index) => outcomes[index] === 'created')
+          expect(winners).toHaveLength(1)
+          expect(String(await readObject(store, key))).toBe(winners[0])
+        })
 
       it('replaces the object on an unconditional put', async () => {
         const key = fresh()
@@ -166,22 +171,19 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
     })
 
     describe('list', () => {
-      it.skipIf(expectations.strict === false)(
-        'returns each key with the prefix once, in byte order, across folders',
-        async () => {
-          const below = fresh()
-          const keys = ['a', 'a-b/x', 'a.b', 'a/', 'a0', 'B', 'a/b/c', 'ab', 'a/b-c', 'a_b', 'b']
-            .filter((key) => !key.endsWith('/') && key !== 'a')
-            .map((key) => `${below}/${key}`)
-          for (const key of keys) await put(key, 'x')
-          const sorted = [...keys].sort((a, b) => (a < b ? -1 : 1))
-          expect(await keysBelow(`${below}/`)).toEqual(sorted)
-          expect(await keysBelow(`${below}/a/`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a/`)))
-          expect(await keysBelow(`${below}/a`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a`)))
-          expect(await keysBelow(`${below}/nothing`)).toEqual([])
-          expect((await collect(store.list(`${below}/ab`)))[0]).toMatchObject({ key: `${below}/ab`, size: 1 })
-        },
-      )
+      it('returns each key with the prefix once, in byte order, across folders', async () => {
+        const below = fresh()
+        const keys = ['a', 'a-b/x', 'a.b', 'a/', 'a0', 'B', 'a/b/c', 'ab', 'a/b-c', 'a_b', 'b']
+          .filter((key) => !key.endsWith('/') && key !== 'a')
+          .map((key) => `${below}/${key}`)
+        for (const key of keys) await put(key, 'x')
+        const sorted = [...keys].sort((a, b) => (a < b ? -1 : 1))
+        expect(await keysBelow(`${below}/`)).toEqual(sorted)
+        expect(await keysBelow(`${below}/a/`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a/`)))
+        expect(await keysBelow(`${below}/a`)).toEqual(sorted.filter((key) => key.startsWith(`${below}/a`)))
+        expect(await keysBelow(`${below}/nothing`)).toEqual([])
+        expect((await collect(store.list(`${below}/ab`)))[0]).toMatchObject({ key: `${below}/ab`, size: 1 })
+      })
 
       it('returns all keys of a listing that exceeds one page', async () => {
         const below = fresh()
@@ -246,23 +248,24 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         },
       )
 
-      it.skipIf(expectations.strict === false)(
-        'refuses to complete with a wrong checksum or size, and creates no object',
-        async () => {
-          for (const lie of [{ crc32: computeCrc32(Buffer.from('other')) }, { size: 17 }]) {
-            const key = fresh()
-            const body = part(1000)
-            const upload = await store.startUpload(key)
-            await upload.part(1, body)
-            await expect(upload.complete({ ...sizeAndChecksum(body), ...lie })).rejects.toMatchObject({
-              code: 'INTEGRITY',
-              object: key,
-            })
-            await upload.abort()
-            expect(await store.head(key)).toBeUndefined()
-          }
-        },
-      )
+      if (!expectations.ignoresChecksums)
+        it.skipIf(expectations.strict === false)(
+          'refuses to complete with a wrong checksum or size, and creates no object',
+          async () => {
+            for (const lie of [{ crc32: computeCrc32(Buffer.from('other')) }, { size: 17 }]) {
+              const key = fresh()
+              const body = part(1000)
+              const upload = await store.startUpload(key)
+              await upload.part(1, body)
+              await expect(upload.complete({ ...sizeAndChecksum(body), ...lie })).rejects.toMatchObject({
+                code: 'INTEGRITY',
+                object: key,
+              })
+              await upload.abort()
+              expect(await store.head(key)).toBeUndefined()
+            }
+          },
+        )
 
       it('fails to complete with STORE_CONFLICT if the key was written meanwhile, and keeps that object', async () => {
         const key = fresh()
@@ -279,24 +282,25 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
         expect(await pendingBelow(key)).toEqual([])
       })
 
-      it('lets exactly one of two uploads to the same key succeed', async () => {
-        const key = fresh()
-        const bodies = [part(1000), part(2000)]
-        const uploads = await Promise.all(
-          bodies.map(async (body) => {
-            const upload = await store.startUpload(key)
-            await upload.part(1, body)
-            return upload
-          }),
-        )
-        const outcomes = await Promise.allSettled(
-          uploads.map((upload, index) => upload.complete(sizeAndChecksum(bodies[index] as Buffer))),
-        )
-        expect(outcomes.map(({ status }) => status).sort()).toEqual(['fulfilled', 'rejected'])
-        const winner = outcomes.findIndex(({ status }) => status === 'fulfilled')
-        expect((await readObject(store, key)).equals(bodies[winner] as Buffer)).toBe(true)
-        for (const upload of uploads) await upload.abort()
-      })
+      if (!expectations.emulates?.includes('upload'))
+        it('lets exactly one of two uploads to the same key succeed', async () => {
+          const key = fresh()
+          const bodies = [part(1000), part(2000)]
+          const uploads = await Promise.all(
+            bodies.map(async (body) => {
+              const upload = await store.startUpload(key)
+              await upload.part(1, body)
+              return upload
+            }),
+          )
+          const outcomes = await Promise.allSettled(
+            uploads.map((upload, index) => upload.complete(sizeAndChecksum(bodies[index] as Buffer))),
+          )
+          expect(outcomes.map(({ status }) => status).sort()).toEqual(['fulfilled', 'rejected'])
+          const winner = outcomes.findIndex(({ status }) => status === 'fulfilled')
+          expect((await readObject(store, key)).equals(bodies[winner] as Buffer)).toBe(true)
+          for (const upload of uploads) await upload.abort()
+        })
 
       it('accepts no part and creates no object after an abort', async () => {
         const key = fresh()
@@ -335,9 +339,12 @@ export function storeConformance(name: string, start: () => Promise<StoreUnderTe
     })
 
     it('passes the doctor probes and leaves no probe objects or uploads', async () => {
-      const checks = await probeStore(store)
-      const mayFail = expectations.strict === false ? ['checksum validation', 'stored checksums'] : []
-      expect(checks.filter(({ ok, name }) => !ok && !mayFail.includes(name))).toEqual([])
+      const checks = await probeStore(store, { isEmulated: expectations.emulates?.includes('put') })
+      const checksumProbes = ['checksum validation', 'stored checksums']
+      const mayFail = expectations.strict === false ? checksumProbes : []
+      expect(checks.filter(({ ok, name }) => !ok && !mayFail.includes(name))).toMatchObject(
+        expectations.ignoresChecksums ? checksumProbes.map((name) => ({ name })) : [],
+      )
       expect(checks.length).toBeGreaterThan(6)
       expect(await keysBelow('holdfast/probe/')).toEqual([])
       expect(await pendingBelow('holdfast/probe/')).toEqual([])

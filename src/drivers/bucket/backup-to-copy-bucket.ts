@@ -38,7 +38,14 @@ import {
 } from './object-index.ts'
 import { getObjectTags, hashChunks, headObject, openObject } from './read-object.ts'
 import { createKeyFilter, recordingSelection } from './selection.ts'
-import { canCopyServerSide, copyObject, deleteObject, putObject, type WrittenObject } from './write-object.ts'
+import {
+  canCopyServerSide,
+  copyObject,
+  deleteObject,
+  findWrittenVersion,
+  putObject,
+  type WrittenObject,
+} from './write-object.ts'
 
 /**
  * The state of one object key in the source bucket (`listed`), in the base recovery point (`base`) and in the `copyTo`
@@ -173,7 +180,7 @@ async function copyServerSide(
   const { from, to } = sync
   try {
     const written = await ignoreMissingObject(copyObject(from, to, info, { version: info.version, etag: info.etag }))
-    return written && toVersionedEntry(to, info, written)
+    return written && (await toVersionedEntry(to, info, written))
   } catch (error) {
     // The object was overwritten in the meantime, and the source bucket has no versioning.
     if (attemptsLeft <= 1 || getS3ErrorName(error) !== 'PreconditionFailed') throw error
@@ -188,10 +195,15 @@ async function copyThroughWorker({ from, to }: BucketSync, key: string): Promise
   if (!object) return undefined
   const hasher = new Blake3Hasher()
   const written = await putObject(to, object.info, hashChunks(object.body, hasher))
-  return { ...toVersionedEntry(to, object.info, written), blake3: hasher.digest('hex') }
+  return { ...(await toVersionedEntry(to, object.info, written)), blake3: hasher.digest('hex') }
 }
 
-function toVersionedEntry(to: BucketClient, info: BucketObjectInfo, { version, etag }: WrittenObject): VersionedEntry {
+async function toVersionedEntry(
+  to: BucketClient,
+  info: BucketObjectInfo,
+  written: WrittenObject,
+): Promise<VersionedEntry> {
+  const { version, etag } = await findWrittenVersion(to, info.key, written)
   if (version !== undefined) return { ...info, at: { version, etag } }
   throw errors.sourceUnfit(`${to.title} returned no version ID for ${JSON.stringify(info.key)}`, {
     object: info.key,

@@ -101,9 +101,11 @@ function createBucketClient(
   const startBackoff: BucketClient['startBackoff'] = (action, key) => {
     const backoff = createBackoffFactory(title)(`${action} ${key}`, signal)
     const failed = (error: unknown) =>
-      backoff.failed(toS3StoreError(error, title, action, key)).catch((lastError: unknown) => {
-        throw toSourceError(lastError, name)
-      })
+      backoff
+        .failed(toS3StoreError(error, { name: title, hasConfiguredKey: Boolean(config.accessKeyId) }, action, key))
+        .catch((lastError: unknown) => {
+          throw toSourceError(lastError, name)
+        })
     return { ...backoff, failed }
   }
   const retry: BucketClient['retry'] = async (action, key, request) => {
@@ -162,6 +164,10 @@ export function getS3ErrorName(error: unknown): string | undefined {
   return error.cause instanceof HoldfastError ? getS3ErrorName(error.cause) : (error.cause as Error | undefined)?.name
 }
 
+/** Returns true if the store has answered a request with an error that a retry would not change. */
+export const isRejection = (error: unknown): boolean =>
+  error instanceof HoldfastError && !error.retryable && getS3ErrorName(error) !== undefined
+
 /** Resolves to undefined if the requested object is missing. A missing bucket or multipart upload still throws. */
 export function ignoreMissingObject<T>(result: Promise<T>): Promise<T | undefined> {
   return result.catch((error: unknown) => {
@@ -187,6 +193,8 @@ function toSourceError(error: unknown, bucket: string): unknown {
   const { code, message, cause, retryable } = error
   if (getS3ErrorName(error) === 'NoSuchBucket')
     return amendError(error, { object: bucket, cause, next: 'create the bucket, or correct its name' })
+  if (code === 'SPACE_SHORT')
+    return amendError(error, { object: bucket, cause, next: 'raise the quota of that bucket, or free space in it' })
   const sourceCode = SOURCE_ERROR_CODES[code]
   if (!sourceCode) return error
   const generic =

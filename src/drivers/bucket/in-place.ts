@@ -14,7 +14,14 @@ import { type ApplyOnce, commitOnce } from '../../driver-kit/commit-once.ts'
 import { recordChange } from '../../driver-kit/confirm-in-place.ts'
 import { filterItems, parseLines } from '../../driver-kit/sorted-index.ts'
 import { OBJECT_GRANTS } from './backup.ts'
-import { type BucketClient, getS3ErrorName, getVersioningStatus, isSameStore, withBucket } from './client.ts'
+import {
+  type BucketClient,
+  getS3ErrorName,
+  getVersioningStatus,
+  isRejection,
+  isSameStore,
+  withBucket,
+} from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import { getRecordedCopyBucket, readVersion, requireStoredVersions, requireVersionedEntries } from './copy-bucket.ts'
 import {
@@ -24,7 +31,7 @@ import {
   requireValidKeyLength,
   resolveDestination,
 } from './restore-destination.ts'
-import { listObjects } from './listing.ts'
+import { listDestination } from './listing.ts'
 import {
   type BucketRestoreJob,
   getIndexPath,
@@ -38,7 +45,7 @@ import {
 } from './object-index.ts'
 import { headObject } from './read-object.ts'
 import { extractObjects, forEachObject } from './extract-objects.ts'
-import { createAttributeReport, isAlreadyRestored } from './restored-attributes.ts'
+import { createAttributeReport, createReadBackFilter, isAlreadyRestored } from './restored-attributes.ts'
 import { createKeyFilter, createRequestedKeys, createRestoreFilter, recordedSelection } from './selection.ts'
 import { canCopyServerSide, copyObject, deleteObject, putObject, withStorageFallback } from './write-object.ts'
 
@@ -136,7 +143,7 @@ async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): 
  */
 async function* listLiveObjects(bucket: BucketClient): AsyncGenerator<ListedObject> {
   try {
-    yield* listObjects(bucket)
+    yield* listDestination(bucket)
   } catch (error) {
     if (!(error instanceof HoldfastError) || getS3ErrorName(error) !== 'NoSuchBucket') throw error
     throw errors.sourceUnfit(error.message, { object: error.object, cause: error, next: error.next })
@@ -152,17 +159,17 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
   await writeIndexFile(getIndexPath(job.dir), streamIndex(job))
   const surplusFile = join(job.dir, 'surplus')
   await writeFile(surplusFile, '')
-  const attributes = createAttributeReport()
+  const attributes = createAttributeReport(bucket)
   async function needsWrite(entry: ObjectIndexEntry, listed?: ListedObject): Promise<boolean> {
     const live = listed?.size === entry.size ? await headLiveObject(bucket, entry.key) : undefined
     if (!live || !(await isAlreadyRestored(job, bucket, entry, live))) return true
     attributes.compare(entry, live)
     return false
   }
-  // A store may accept a setting and ignore it, so read it back.
+  // A store may accept an attribute and then ignore or change it, so read it back.
+  const needsReadBack = createReadBackFilter(bucket)
   async function checkWritten(entry: ObjectIndexEntry): Promise<void> {
-    const live = entry.storage || entry.isLocked ? await headObject(bucket, entry.key) : undefined
-    if (live) attributes.compare(entry, live)
+    if (needsReadBack(entry)) attributes.compare(entry, await headLiveObject(bucket, entry.key))
   }
   async function* entriesToWrite() {
     for await (const { key, entry, listed } of joinIndexWithListing(job, bucket)) {
@@ -201,7 +208,7 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
  */
 const headLiveObject = (bucket: BucketClient, key: string) =>
   headObject(bucket, key).catch((error: unknown) => {
-    if (error instanceof HoldfastError && !error.retryable && getS3ErrorName(error) !== undefined) return undefined
+    if (isRejection(error)) return undefined
     throw error
   })
 
@@ -214,7 +221,7 @@ const headLiveObject = (bucket: BucketClient, key: string) =>
 function joinIndexWithListing(job: InPlaceJob, bucket: BucketClient) {
   const isSelected = createRestoreFilter(job, bucket)
   const wasSelected = recordedSelection(job.manifest)
-  const rows = joinByKey<KeyState>({ entry: readIndexFile(getIndexPath(job.dir)), listed: listObjects(bucket) })
+  const rows = joinByKey<KeyState>({ entry: readIndexFile(getIndexPath(job.dir)), listed: listDestination(bucket) })
   return filterItems(rows, ({ key, entry }) => isSelected(key) && (entry !== undefined || wasSelected(key)))
 }
 

@@ -10,6 +10,7 @@ import { errors } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import {
+  canListAfterAnyKey,
   decodeListedKey,
   hasMoreObjects,
   INCOMPLETE_LISTING_ADVICE,
@@ -22,11 +23,21 @@ import { compareKeys, type ListedObject } from './object-index.ts'
 /**
  * Yields the current objects below the configured prefix in key order. Keys whose current version is a delete marker
  * are not included.
+ *
+ * @throws SOURCE_UNFIT if the store lists in another order.
  */
-export async function* listObjects(bucket: BucketClient): AsyncGenerator<ListedObject> {
+export const listObjects = (bucket: BucketClient): AsyncGenerator<ListedObject> => listInKeyOrder(bucket, false)
+
+/**
+ * Like {@link listObjects}, but sorts the listing of a store with another order in memory. A restore must work on any
+ * store, and checks afterwards that all its objects are listed. A backup could not notice an object that is left out.
+ */
+export const listDestination = (bucket: BucketClient): AsyncGenerator<ListedObject> => listInKeyOrder(bucket, true)
+
+async function* listInKeyOrder(bucket: BucketClient, acceptsAnyOrder: boolean): AsyncGenerator<ListedObject> {
   let previousKey: string | undefined
   let parts = 0
-  for await (const page of listSortedPages(bucket, bucket.keyPrefix + bucket.config.prefix)) {
+  for await (const page of listSortedPages(bucket, bucket.keyPrefix + bucket.config.prefix, acceptsAnyOrder)) {
     for (const object of page) {
       requireKeyOrder(bucket, previousKey, object.key)
       previousKey = object.key
@@ -41,11 +52,36 @@ export async function* listObjects(bucket: BucketClient): AsyncGenerator<ListedO
  * Yields the pages of a bucket listing in key order. Switches to the SeaweedFS workaround if the first response
  * identifies the store as SeaweedFS.
  */
-async function* listSortedPages(bucket: BucketClient, prefix: string): AsyncGenerator<ListedObject[]> {
+async function* listSortedPages(
+  bucket: BucketClient,
+  prefix: string,
+  acceptsAnyOrder: boolean,
+): AsyncGenerator<ListedObject[]> {
+  const unsorted = new Map<string, ListedObject>()
+  let needsSorting: boolean | undefined
   for await (const page of listPages(bucket, prefix)) {
     if (isSeaweedFs(bucket)) return yield* listSeaweedFs(bucket, prefix, page)
-    yield page.objects
+    needsSorting ??= acceptsAnyOrder && !(await hasKeyOrder(bucket, prefix, page))
+    if (needsSorting) for (const object of page.objects) unsorted.set(object.key, object)
+    yield needsSorting ? [] : page.objects
   }
+  if (needsSorting) yield sortByKey([...unsorted.values()])
+}
+
+/** Returns true if a store lists in key order, judging by its first page and, if more pages follow, by a test. */
+async function hasKeyOrder(
+  { name, send }: BucketClient,
+  Prefix: string,
+  { objects, isLast }: ListingPage,
+): Promise<boolean> {
+  if (sortByKey(objects).some((object, index) => object !== objects[index])) return false
+  const request = (fields: object) =>
+    send(
+      'list',
+      Prefix || 'all keys',
+      new ListObjectsV2Command({ Bucket: name, Prefix, EncodingType: 'url', ...fields }),
+    )
+  return isLast || canListAfterAnyKey(Prefix, request)
 }
 
 interface ListingPage {
@@ -94,7 +130,7 @@ function requireKeyOrder(bucket: BucketClient, previousKey: string | undefined, 
     `Cannot back up ${bucket.title}: it does not list its keys in byte order (${JSON.stringify(key)} comes after ${JSON.stringify(previousKey)})`,
     {
       object: key,
-      next: 'use a general purpose bucket, not a directory bucket; if a proxy is in front of SeaweedFS, make it forward the Server header',
+      next: 'use a general purpose bucket, not a directory bucket. For rclone, back up its folder with the driver files. If a proxy is in front of SeaweedFS, make it forward the Server header',
     },
   )
 }

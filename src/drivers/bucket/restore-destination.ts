@@ -8,7 +8,7 @@ import type { LiveTarget } from '../../driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import { type BucketClient, type BucketJob, type BucketLocation, withBucket } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
-import { listObjects } from './listing.ts'
+import { listDestination } from './listing.ts'
 import type { BucketRestoreJob } from './object-index.ts'
 import { createRestoreFilter } from './selection.ts'
 
@@ -107,7 +107,7 @@ export async function checkDestination(job: BucketRestoreJob): Promise<void> {
     destination,
   )
   await withBucket(job, destination, async (bucket) => {
-    for await (const { key } of listObjects(bucket)) {
+    for await (const { key } of listDestination(bucket)) {
       if (!isSelected(key)) continue
       if (mustBeEmpty) throw notEmptyError(bucket, key)
       const object = bucket.keyPrefix + key

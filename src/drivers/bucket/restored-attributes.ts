@@ -5,6 +5,7 @@
 import { isDeepStrictEqual } from 'node:util'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { hasErrorCode } from '../../core/errors.ts'
+import { parseSizeBytes } from '../../core/format.ts'
 import { createOmissions, type OmissionReason, omittedNames } from '../../core/points/omissions.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { noteProgress } from '../../util/concurrency/watchdog.ts'
@@ -87,9 +88,39 @@ const LOST_STORAGE_CLASS: OmissionReason = {
   reason: 'the storage class that they had at the backup',
   next: 'To change it, copy each object onto itself',
 }
+const LOST_FIELDS = (['headers', 'metadata', 'tags'] as const).map((field) => {
+  const reason: OmissionReason = {
+    id: field,
+    cause: 'unavailable',
+    reason: `the ${field} that they had at the backup, because the store changed or ignored them`,
+    next: 'Set them yourself, or restore into another store. A restore to a new instance lists them in its index',
+  }
+  return { field, reason }
+})
+const NOT_READ_BACK: OmissionReason = {
+  id: 'not-read-back',
+  cause: 'unavailable',
+  reason: 'a check of their headers, metadata and tags, because the store refused to return them',
+  next: 'Grant the permissions listed in docs/drivers/bucket.md, and restore again',
+}
+
+/**
+ * Returns a function that selects the written objects to read back. A fault can depend on a single value, so it selects
+ * every object that has more attributes than a content type. Of the others, it selects one for each content type and
+ * way of writing, which saves two requests for most objects of a typical bucket.
+ */
+export function createReadBackFilter({ config }: BucketClient): (entry: BucketObjectInfo) => boolean {
+  const sampled = new Set<string>()
+  const partSizes = [config.partSize, config.copyPartSize].map(parseSizeBytes)
+  return ({ size, headers: { ContentType, ...headers }, metadata, tags, storage, isLocked }) => {
+    if (storage || isLocked || [headers, metadata, tags].some((values) => Object.keys(values).length > 0)) return true
+    const kind = `${partSizes.map((bytes) => size > bytes)} ${ContentType}`
+    return sampled.size < sampled.add(kind).size
+  }
+}
 
 /** Collects the objects that have their data back, but not all of their attributes. */
-export function createAttributeReport() {
+export function createAttributeReport({ config }: BucketClient) {
   const lost = createOmissions()
   const describe = (cause: OmissionReason['cause']) =>
     lost
@@ -97,7 +128,18 @@ export function createAttributeReport() {
       .filter((group) => group.cause === cause)
       .map((group) => `${group.count} objects lack ${group.reason}: ${omittedNames(group)}. ${group.next}`)
   return {
-    compare(entry: BucketObjectInfo, live: BucketObjectInfo): void {
+    /** @param live - Undefined if the object could not be read back. */
+    compare(entry: BucketObjectInfo, live: BucketObjectInfo | undefined): void {
+      if (!live) {
+        lost.add(NOT_READ_BACK, [entry.key])
+        return
+      }
+
+      // A store may add values, such as a default content type. Without the setting `tags`, no tags were read.
+      for (const { field, reason } of LOST_FIELDS) {
+        const isKept = isDeepStrictEqual({ ...live[field], ...entry[field] }, { ...live[field] })
+        if (!isKept && (field !== 'tags' || config.tags)) lost.add(reason, [entry.key])
+      }
       if (hasLostEncryption(entry, live)) lost.add(LOST_ENCRYPTION, [entry.key])
       if (entry.isLocked && !live.isLocked) lost.add(LOST_LOCK, [entry.key])
       if (entry.storage?.StorageClass !== live.storage?.StorageClass) lost.add(LOST_STORAGE_CLASS, [entry.key])

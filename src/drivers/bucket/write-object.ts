@@ -1,14 +1,15 @@
 /** Uploads, copies and deletes objects, with their headers, metadata and tags. Large objects use a multipart upload. */
 import { buffer } from 'node:stream/consumers'
+import { isDeepStrictEqual } from 'node:util'
 import {
   type CompletedPart,
   CopyObjectCommand,
   type CreateMultipartUploadCommandInput,
   DeleteObjectCommand,
   PutObjectCommand,
+  PutObjectTaggingCommand,
   UploadPartCommand,
 } from '@aws-sdk/client-s3'
-import { HoldfastError } from '../../core/errors.ts'
 import { parseSizeBytes } from '../../core/format.ts'
 import {
   copyInParts,
@@ -17,10 +18,10 @@ import {
   type MultipartOptions,
   runMultipartUpload,
 } from '../../repository/stores/s3/copy.ts'
-import { computeCrc32 } from '../../repository/stores/store.ts'
-import { type BucketClient, getS3ErrorName, isSeaweedFs, unquoteEtag } from './client.ts'
+import { toChecksumFields } from '../../repository/stores/s3/client.ts'
+import { type BucketClient, isRejection, isSeaweedFs, unquoteEtag } from './client.ts'
 import type { BucketObjectInfo, StorageSettings } from './object-index.ts'
-import { getObjectTags } from './read-object.ts'
+import { getObjectTags, headObject } from './read-object.ts'
 import { verbatimExpires } from './verbatim-headers.ts'
 
 /** The ETag and version ID that the store assigned to a written object. */
@@ -52,8 +53,7 @@ export async function withStorageFallback<T>(
     try {
       return await write(settings)
     } catch (error) {
-      const isRejected = error instanceof HoldfastError && !error.retryable && getS3ErrorName(error) !== undefined
-      if (!isRejected || !canRepeat()) throw error
+      if (!isRejection(error) || !canRepeat()) throw error
     }
   }
   return write()
@@ -72,7 +72,7 @@ export async function putObject(
   storage?: StorageSettings,
 ): Promise<WrittenObject> {
   const request = toRequest(bucket, info)
-  const withChecksum = (Body: Buffer) => ({ Body, ContentLength: Body.length, ChecksumCRC32: computeCrc32(Body) })
+  const withChecksum = (Body: Buffer) => ({ Body, ContentLength: Body.length, ...toChecksumFields(Body) })
   const partBytes = parseSizeBytes(bucket.config.partSize)
   if (info.size <= partBytes) {
     const data = withChecksum(await buffer(body))
@@ -94,7 +94,30 @@ export async function putObject(
   }
   const put = (settings?: StorageSettings) =>
     runMultipartUpload(toMultipartOptions(bucket, { ...request, ...settings, ChecksumAlgorithm: 'CRC32' }), uploadParts)
-  return toWrittenObject(await withStorageFallback(storage, put, () => !hasStarted))
+  const written = toWrittenObject(await withStorageFallback(storage, put, () => !hasStarted))
+  await addMissingTags(bucket, info)
+  return written
+}
+
+/**
+ * Sets the tags of an object that was just written, if the store has dropped them. Ceph does so in a copy, and up to
+ * version 18 in a multipart upload. A rejection is ignored, because the data matters more. A restore reports it when it
+ * reads the object back.
+ */
+async function addMissingTags(bucket: BucketClient, { key, tags }: BucketObjectInfo): Promise<void> {
+  const TagSet = Object.entries(tags).map(([Key, Value]) => ({ Key, Value }))
+  if (TagSet.length === 0) return
+  try {
+    if (isDeepStrictEqual(await getObjectTags(bucket, key), tags)) return
+    const Key = bucket.keyPrefix + key
+    await bucket.send(
+      'write the tags of',
+      Key,
+      new PutObjectTaggingCommand({ Bucket: bucket.name, Key, Tagging: { TagSet } }),
+    )
+  } catch (error) {
+    if (!isRejection(error)) throw error
+  }
 }
 
 function toRequest(
@@ -107,7 +130,8 @@ function toRequest(
     ...headers,
     Expires: Expires === undefined ? undefined : verbatimExpires(Expires),
     Metadata: metadata,
-    Tagging: new URLSearchParams(tags).toString() || undefined,
+    // Ceph does not read `+` as a space. A plus in a tag is already encoded as `%2B`.
+    Tagging: new URLSearchParams(tags).toString().replaceAll('+', '%20') || undefined,
   }
 }
 
@@ -164,13 +188,29 @@ export async function copyObject(
     // A multipart copy does not copy the tags, so they are read if `info` lacks them.
     const tags = to.config.tags ? info.tags : ((await getObjectTags(from, info.key, original.version)) ?? {})
     const upload = toMultipartOptions(to, { ...toRequest(to, { ...info, tags }), ...storage })
-    return toWrittenObject(await copyInParts({ ...upload, source, size: info.size, partBytes }))
+    const copy = toWrittenObject(await copyInParts({ ...upload, source, size: info.size, partBytes }))
+    await addMissingTags(to, { ...info, tags })
+    return copy
   }
   // `CopyObject` copies the tags by default.
   const request = { ...toRequest(to, { ...info, tags: {} }), ...storage, ...source }
   const command = new CopyObjectCommand({ ...request, MetadataDirective: 'REPLACE' })
   const { CopyObjectResult, VersionId } = await to.send('copy', request.Key, command)
+  await addMissingTags(to, info)
   return toWrittenObject({ ETag: CopyObjectResult?.ETag, VersionId })
+}
+
+/**
+ * Adds the version ID to a written object if the response had none, as after a copy in Ceph. The ID stays undefined if
+ * the bucket has no versioning, or if the current version has other data.
+ */
+export async function findWrittenVersion(
+  bucket: BucketClient,
+  key: string,
+  written: WrittenObject,
+): Promise<WrittenObject> {
+  const current = written.version === undefined ? await headObject(bucket, key) : undefined
+  return current?.etag === written.etag ? { ...written, version: current.version } : written
 }
 
 /** Deletes an object. In a versioned bucket this adds a delete marker. */

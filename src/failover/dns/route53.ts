@@ -40,6 +40,7 @@ import {
   runPrecheck,
   toAbsoluteName,
 } from './records.ts'
+import { UNCACHED_AWS_FILES } from '../../util/network/aws-credentials.ts'
 import { getAwsProxyOptions } from '../../util/network/proxy.ts'
 
 const CONFIRM_TIMEOUT_MS = 180_000
@@ -247,6 +248,7 @@ async function withRoute53Client<T>(config: Route53Config, send: (client: Route5
     requestHandler: { connectionTimeout: 5_000, requestTimeout: 20_000, httpAgent: agent, httpsAgent: agent },
     endpoint,
     credentials,
+    ...UNCACHED_AWS_FILES,
   })
   try {
     return await send(client)

@@ -5,7 +5,7 @@ import { plural, printable } from '../../core/format.ts'
 import { findForeignFiles } from '../../repository/foreign-files.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { probeStore } from '../../repository/stores/probe.ts'
-import { type Store, tolerateDeniedCleanup } from '../../repository/stores/store.ts'
+import { hasObjects, type Store, tolerateDeniedCleanup } from '../../repository/stores/store.ts'
 import type { DoctorRecorder } from './report.ts'
 import { checkUrlTls, checkTemporalTls } from './tls.ts'
 import type { Client } from '@temporalio/client'
@@ -43,13 +43,14 @@ export async function checkRepositories({ repositories, pruneHost }: Config, rec
     await recorder.guard(name, 'reachable', async () => {
       // Disable the emulation of conditional writes, so that the probes detect a store that ignores them.
       const mayEmulate = 'conditionalWrites' in repository && repository.conditionalWrites === 'auto'
+      const isEmulated = 'conditionalWrites' in repository && repository.conditionalWrites === 'emulated'
       const store = await openStore(
         name,
         mayEmulate ? { ...repository, conditionalWrites: 'native' } : repository,
         RETRY_POLICY,
       )
       try {
-        await checkStore(name, pruneHost ? tolerateDeniedCleanup(store) : store, recorder)
+        await checkStore(name, pruneHost ? tolerateDeniedCleanup(store) : store, recorder, isEmulated)
       } finally {
         store.close()
       }
@@ -57,14 +58,14 @@ export async function checkRepositories({ repositories, pruneHost }: Config, rec
   }
 }
 
-async function checkStore(name: string, store: Store, recorder: DoctorRecorder): Promise<void> {
+async function checkStore(name: string, store: Store, recorder: DoctorRecorder, isEmulated: boolean): Promise<void> {
   // Fail early if listing fails. Otherwise every probe would report the same error.
-  for await (const _ of store.list('holdfast/v1/')) break
+  await hasObjects(store, 'holdfast/v1/')
   recorder.pass(name, 'reachable', store.name)
   await recorder.guard(name, 'repository ID', async () => {
     await store.checkId?.()
     recorder.pass(name, 'repository ID', 'the repository has the configured ID')
-    for (const probe of await probeStore(store))
+    for (const probe of await probeStore(store, { isEmulated }))
       recorder.record(name, probe.name, { ...probe, next: probe.next ?? 'check the repository' })
   })
   await recorder.guard(name, 'foreign files', () => checkForeignFiles(name, store, recorder))

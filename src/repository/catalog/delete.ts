@@ -4,7 +4,7 @@
  * The manifest is deleted first, so an interruption never leaves a listed recovery point that cannot be restored.
  */
 import type { ExpectedRecords } from '../../contract/expected-records.ts'
-import { errors, hasErrorCode, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
+import { amendError, errors, hasErrorCode, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { formatShortList } from '../../core/format.ts'
 import { indexPoints, listDependents } from '../../core/points/point-index.ts'
 import { readObject, abortPendingUploads, type Store } from '../stores/store.ts'
@@ -104,12 +104,20 @@ export async function deletePoints(
     onProgress?.(id)
     const others = objects.filter((object) => !isManifest(object))
     const { deleted, locked } = await deletePointObjects(context.store, others, { isBatched: !sign })
-    await sign?.()
     outcomes.set(id, { deleted: [...(manifest ? [manifestKey(source, id)] : []), ...deleted], locked })
     for (const { key } of objects.filter(isWitnessed))
       if (!locked.includes(key)) witnessed[key.slice(sourcePrefix(source).length)] = ''
   }
   await context.witness?.change(source, witnessed)
+
+  // A full store may need the space of the whole batch before it accepts a record.
+  for (const [id, { sign }] of unpublished)
+    await sign?.().catch((error: unknown) => {
+      if (!hasErrorCode(error, 'SPACE_SHORT')) throw error
+      throw amendError(error, {
+        message: `${id} was deleted, but its deletion could not be recorded: ${error.message}`,
+      })
+    })
   return outcomes
 }
 

@@ -180,7 +180,7 @@ export interface Store extends StoreReader {
   delete(key: string, options?: { isExpected: boolean; isBatched?: boolean }): Promise<'deleted' | 'absent' | 'locked'>
   /**
    * Lists the objects after the key `startAfter` with one request. Only stores that charge for requests have this
-   * method.
+   * method. If the server does not list in key order, the page has all remaining objects, and costs a whole listing.
    */
   listPage?(prefix: string, startAfter?: string): Promise<ObjectPage>
   /** The operations on storage classes. Absent if the store has no storage classes. */
@@ -221,6 +221,13 @@ export async function readObject(store: StoreReader, key: string): Promise<Buffe
 /** Returns the objects whose keys start with the prefix, in key order. */
 export const listObjects = (store: StoreReader, prefix: string): Promise<ObjectInfo[]> =>
   Array.fromAsync(store.list(prefix))
+
+/** Returns true if any key starts with the prefix. Prefer it to `list`, which may read all pages before it yields. */
+export async function hasObjects(store: StoreReader & Pick<Store, 'listPage'>, prefix: string): Promise<boolean> {
+  if (store.listPage) return (await store.listPage(prefix)).objects.length > 0
+  for await (const _ of store.list(prefix)) return true
+  return false
+}
 
 /** Returns the first page of a listing that has objects. A server can send an empty page although more follow. */
 export async function findFirstPage(pages: AsyncIterable<ObjectPage>): Promise<ObjectPage> {
@@ -319,6 +326,13 @@ export function compareKeys(a: string, b: string): number {
   if (a === b) return 0
   return a < b ? -1 : 1
 }
+
+/**
+ * The advice for a repository that has no space left. It does not name `prune`, which keeps the older backups until a
+ * verification of the newer ones is recorded.
+ */
+export const FULL_STORE_ADVICE =
+  'give the repository more space or quota, or delete old recovery points: holdfast point list SOURCE, then holdfast point delete SOURCE ID'
 
 export function objectNotFoundError(store: string, key: string, cause?: unknown): HoldfastError {
   return errors.notFound(`${store} has no object ${key}`, { object: key, cause })

@@ -9,6 +9,7 @@ import { blake3 } from '@napi-rs/blake-hash'
 import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { processExists } from '../../util/process/procfs.ts'
 import { createArtifactSource, decompressInto, DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
+import { hasObjects } from '../stores/store.ts'
 import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
 import {
   archivePrefix,
@@ -104,8 +105,7 @@ export async function hasWalObjects({
   archive,
   store,
 }: Pick<ReadableWalArchive, 'archive' | 'store'>): Promise<boolean> {
-  for await (const _ of store.list(archivePrefix(archive))) return true
-  return false
+  return hasObjects(store, archivePrefix(archive))
 }
 
 /**

@@ -15,6 +15,7 @@ import { syncFolder, writeSynced } from '../../../util/filesystem/durable-files.
 import {
   compareKeys,
   measureStream,
+  FULL_STORE_ADVICE,
   type MultipartUpload,
   objectExistsError,
   type ObjectInfo,
@@ -147,7 +148,12 @@ export function toFolderStoreError(error: unknown, action: string, object: strin
       next: 'use a file system with hard links, such as ext4, XFS or NFS, or reach the NAS by ssh:// or s3://. exFAT, FAT and some SMB shares have none',
     })
   const code = CODE_BY_ERRNO[(error as NodeJS.ErrnoException).code ?? ''] ?? 'STORE_UNREACHABLE'
-  return new HoldfastError(code, `Cannot ${action} ${object}: ${messageOf(error)}`, { object, next, cause: error })
+  const advice = next ?? (code === 'SPACE_SHORT' ? FULL_STORE_ADVICE : undefined)
+  return new HoldfastError(code, `Cannot ${action} ${object}: ${messageOf(error)}`, {
+    object,
+    next: advice,
+    cause: error,
+  })
 }
 
 /** Returns a rejection handler that converts a file system error to a store error and throws the result. */

@@ -2,11 +2,18 @@
  * Configures the AWS S3 client, adapts its requests to S3-compatible stores, and translates its errors and object
  * metadata.
  */
-import { S3Client, type S3ClientConfig, HeadObjectCommand, type HeadObjectCommandOutput } from '@aws-sdk/client-s3'
+import {
+  S3Client,
+  type S3ClientConfig,
+  HeadObjectCommand,
+  type HeadObjectCommandOutput,
+  type ListMultipartUploadsCommandOutput,
+} from '@aws-sdk/client-s3'
 import { errors, HoldfastError, messageOf } from '../../../core/errors.ts'
 import { readCaFile, TLS_ERROR_CODE, TRANSIENT_STATUSES } from '../http.ts'
-import { objectNotFoundError, type ObjectInfo } from '../store.ts'
+import { computeCrc32, FULL_STORE_ADVICE, objectNotFoundError, type ObjectInfo } from '../store.ts'
 import { isArchiveClass } from '../../../core/retention/storage-classes.ts'
+import { reloadChangedAwsFiles, UNCACHED_AWS_FILES } from '../../../util/network/aws-credentials.ts'
 import { getAwsProxyOptions } from '../../../util/network/proxy.ts'
 
 /** The client and settings shared by all requests to one bucket. */
@@ -78,7 +85,7 @@ export function createS3Client(options: S3Options, connectMs = CONNECT_MS): S3Cl
   const client = new S3Client({
     region: options.region,
     ...(options.endpoint ? { endpoint: options.endpoint, forcePathStyle: true } : {}),
-    ...(options.credentials ? { credentials: options.credentials } : {}),
+    ...(options.credentials ? { credentials: options.credentials } : UNCACHED_AWS_FILES),
     maxAttempts: 1,
     expectContinueHeader: false,
     requestChecksumCalculation: 'WHEN_REQUIRED',
@@ -90,6 +97,7 @@ export function createS3Client(options: S3Options, connectMs = CONNECT_MS): S3Cl
       httpsAgent: { ...agent, ...(options.caFile ? { ca: readCaFile(options.caFile) } : {}) },
     },
   })
+  if (!options.credentials) reloadChangedAwsFiles(client)
   if (hasUnsignedParts(options)) leaveBodiesUnsigned(client)
   return client
 }
@@ -123,6 +131,22 @@ const REJECTED_KEY_ERRORS = new Set([
   'TokenRefreshRequired',
 ])
 const CLOCK_SKEW_ERRORS = new Set(['RequestTimeTooSkewed', 'RequestExpired'])
+const DEFAULT_CREDENTIALS_ADVICE =
+  "the key may be revoked or expired. Renew the worker's AWS credentials: in the shared credentials file (AWS_SHARED_CREDENTIALS_FILE), in its role, or in its environment variables, which needs a restart"
+
+/**
+ * Returns true if the server refused a write for lack of space. Ceph answers 403 `QuotaExceeded`. Other servers have
+ * their own names, or name the quota only in the message of `AccessDenied`.
+ */
+export function isStoreFull(error: unknown): boolean {
+  const { name, message, status } = parseS3Error(error)
+  if (status === 507 || /QuotaExceeded|StorageFull/.test(name)) return true
+  return status !== undefined && /(size|objects|disk) quota|storage cap exceeded|no space left on device/i.test(message)
+}
+
+/** Returns the fields that make a server check and keep a CRC32. Ceph 20 ignores a checksum without its algorithm. */
+export const toChecksumFields = (body: Buffer) =>
+  ({ ChecksumAlgorithm: 'CRC32', ChecksumCRC32: computeCrc32(body) }) as const
 
 /** Extracts the name, message, HTTP status and socket error code from an SDK error. */
 export function parseS3Error(error: unknown) {
@@ -143,14 +167,22 @@ export function parseS3Error(error: unknown) {
  * Converts an SDK error to a `HoldfastError` with a store error code. Returns a `HoldfastError` or `AbortError`
  * unchanged.
  *
+ * @param store - The name of the store in messages, and whether its key comes from the configuration.
  * @param action - A verb for the message, such as `read`.
  * @param key - The object key without the repository's prefix.
  */
-export function toS3StoreError(error: unknown, store: string, action: string, key: string): unknown {
+export function toS3StoreError(
+  error: unknown,
+  { name: store, hasConfiguredKey }: { name: string; hasConfiguredKey: boolean },
+  action: string,
+  key: string,
+): unknown {
   if (error instanceof HoldfastError) return error
   const { name, message, status, network } = parseS3Error(error)
   if (name === 'AbortError') return error
-  const text = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${name}${message && message !== name ? `: ${message}` : ''}`
+  // The SDK says "UnknownError" if the server sends no message, as Ceph does.
+  const reason = ['', name, 'UnknownError'].includes(message) ? name : `${name}: ${message}`
+  const text = `Cannot ${action} ${key} in ${store}: ${status ? `${status} ` : ''}${reason}`
   const options = { object: key, cause: error }
   if (CLOCK_SKEW_ERRORS.has(name))
     return errors.storeDenied(text, {
@@ -160,10 +192,14 @@ export function toS3StoreError(error: unknown, store: string, action: string, ke
   if (name === 'NoSuchBucket')
     return errors.notFound(text, { ...options, next: 'create the bucket, or correct repositories.*.bucket' })
   if (name === 'InvalidObjectState') return errors.pointArchived(text, options)
+  if (isStoreFull(error))
+    return errors.spaceShort(`${text}. The store is full`, { ...options, next: FULL_STORE_ADVICE })
   if (REJECTED_KEY_ERRORS.has(name))
     return errors.storeDenied(text, {
       ...options,
-      next: 'correct accessKeyId and secretAccessKey; the key may be revoked or expired',
+      next: hasConfiguredKey
+        ? 'correct accessKeyId and secretAccessKey; the key may be revoked or expired'
+        : DEFAULT_CREDENTIALS_ADVICE,
     })
   if (status === 403 && action === 'delete')
     return errors.storeDenied(text, {
@@ -283,6 +319,12 @@ function findRejectedFeatures(error: unknown, commandName: string, input: Comman
   const mentioned = used.filter(({ mention }) => mention.test(text))
   if (mentioned.length > 0 && (isUnsupported || status === 400)) return mentioned
   return isUnsupported || (!isCompletion && INVALID_REQUEST.test(name)) ? used : []
+}
+
+/** Returns an empty page for the error with which rclone answers ListMultipartUploads before a bucket's first upload. */
+export function ignoreNoUploads(error: unknown): ListMultipartUploadsCommandOutput {
+  if (parseS3Error(error).name !== 'NoSuchUpload') throw error
+  return { $metadata: {} }
 }
 
 export async function headS3Object(

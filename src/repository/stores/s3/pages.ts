@@ -55,6 +55,22 @@ export function readObjectPages(
 }
 
 /**
+ * Returns true if a server can continue a listing after any key, which needs an index in key order. The test asks for
+ * the keys after the last possible one. `rclone serve s3` lists by date, and starts again if it does not find that key.
+ *
+ * @param prefix - The prefix of the listing, which must have objects.
+ * @param request - Sends `ListObjectsV2` for that prefix.
+ */
+export async function canListAfterAnyKey(
+  prefix: string,
+  request: (fields: ObjectPosition & { MaxKeys: number }) => Promise<ListObjectsV2CommandOutput>,
+): Promise<boolean> {
+  const StartAfter = `${prefix}~~~~`
+  const page = await request({ StartAfter, MaxKeys: 1 })
+  return (page.Contents ?? []).every(({ Key }) => decodeListedKey(page, Key) > StartAfter)
+}
+
+/**
  * Yields the pages of `ListObjectVersions`.
  *
  * @throws The error of `createError` if a response is not a listing, or if the listing cannot be continued.

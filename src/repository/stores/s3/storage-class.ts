@@ -14,7 +14,7 @@ import {
 } from '@aws-sdk/client-s3'
 import { errors } from '../../../core/errors.ts'
 import { COPY_PART_BYTES, copyInParts, formatCopySource } from './copy.ts'
-import { parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './client.ts'
+import { ignoreNoUploads, parseS3Error, headS3Object, toObjectInfo, isLocked, type S3Context } from './client.ts'
 import type { ObjectInfo, StorageClassOperations } from '../store.ts'
 
 interface ClassChange {
@@ -105,7 +105,9 @@ async function copyParts(
  * an existing artifact.
  */
 async function abortStaleUploads({ client, bucket, fullKey }: S3Context, key: string): Promise<void> {
-  const { Uploads = [] } = await client.send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(key) }))
+  const { Uploads = [] } = await client
+    .send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(key) }))
+    .catch(ignoreNoUploads)
   for (const { Key, UploadId } of Uploads)
     if (Key === fullKey(key)) await client.send(new AbortMultipartUploadCommand({ Bucket: bucket, Key, UploadId }))
 }

@@ -9,14 +9,14 @@ import {
   HeadObjectCommand,
   ListMultipartUploadsCommand,
   type ListMultipartUploadsCommandOutput,
-  ListObjectsV2Command,
   type ObjectLockRetentionMode,
   PutObjectCommand,
   PutObjectRetentionCommand,
 } from '@aws-sdk/client-s3'
 import { isSilenceCode } from '../../../util/network/circuit-breaker.ts'
 import { readAllPages } from '../../../util/network/pages.ts'
-import { hasMoreObjects, incompleteListingError, readObjectPages } from './pages.ts'
+import { createS3Listing } from './listing.ts'
+import { incompleteListingError } from './pages.ts'
 import { REPOSITORY_ID_KEY } from '../repository-id.ts'
 import { createS3StorageClasses } from './storage-class.ts'
 import {
@@ -26,7 +26,8 @@ import {
   parseS3Error,
   type S3Options,
   toS3StoreError,
-  toStorageClassField,
+  toChecksumFields,
+  ignoreNoUploads,
   headS3Object,
   toObjectInfo,
   isLocked,
@@ -34,16 +35,7 @@ import {
 } from './client.ts'
 import { abortS3Upload, startS3Upload, toRequestBody } from './upload.ts'
 import { createS3Versions, findHistory, RESTORED_FIELD, viewS3AsOf } from './versions.ts'
-import {
-  computeCrc32,
-  findFirstPage,
-  type ObjectInfo,
-  type ObjectLockOperations,
-  type ObjectPage,
-  type PutOptions,
-  type Store,
-  validateObjectKey,
-} from '../store.ts'
+import { type ObjectInfo, type ObjectLockOperations, type PutOptions, type Store, validateObjectKey } from '../store.ts'
 import { s3, type S3RepositoryConfig } from './config.ts'
 import { hasCommandReference, listFileReferences, resolveSecret } from '../../../util/settings/secrets.ts'
 import { errors } from '../../../core/errors.ts'
@@ -84,23 +76,6 @@ export function createS3Store(options: S3Options): Store {
   const relative = (key: string) => key.slice(fullKey('').length)
 
   const learned: BucketFacts = { enforcesCreateOnly: options.conditionalWrites === 'emulated' ? false : undefined }
-  async function* listPages(prefix: string, startAfter?: string): AsyncGenerator<ObjectPage> {
-    const request = (position: object) =>
-      client.send(new ListObjectsV2Command({ Bucket: bucket, Prefix: fullKey(prefix), ...position })).catch((error) => {
-        throw toError(error, 'list', prefix)
-      })
-    const createError = incompleteListingError(name, prefix)
-    for await (const page of readObjectPages({ request, createError }, startAfter && fullKey(startAfter))) {
-      const objects = (page.Contents ?? []).map(({ Key = '', Size = 0, LastModified = new Date(0), StorageClass }) => ({
-        key: relative(Key),
-        size: Size,
-        modified: LastModified,
-        ...toStorageClassField(StorageClass),
-      }))
-      yield { objects, isLast: !hasMoreObjects(page) }
-    }
-  }
-
   const locks = createLockOperations(context, learned)
   const versions = createS3Versions(context, options, locks)
   const store: Store = {
@@ -108,12 +83,7 @@ export function createS3Store(options: S3Options): Store {
     capabilities: s3.capabilities,
     minPartBytes: MIN_PART_BYTES,
     head: context.head,
-
-    async *list(prefix) {
-      for await (const { objects } of listPages(prefix)) yield* objects
-    },
-
-    listPage: (prefix, startAfter) => findFirstPage(listPages(prefix, startAfter)),
+    ...createS3Listing(context),
 
     async get(key, { signal, start, versionId: VersionId } = {}) {
       try {
@@ -140,6 +110,7 @@ export function createS3Store(options: S3Options): Store {
         request: (marker) =>
           client
             .send(new ListMultipartUploadsCommand({ Bucket: bucket, Prefix: fullKey(prefix), ...marker }))
+            .catch(ignoreNoUploads)
             .catch((error: unknown) => {
               throw toError(error, 'list the uploads of', prefix)
             }),
@@ -203,7 +174,8 @@ function createS3Context(options: S3Options): S3Context {
   const fullKey = (key: string) => (prefix ? `${prefix}/${key}` : key)
   const name = `s3://${options.bucket}${prefix ? `/${prefix}` : ''}`
   applyFeatureSettings(client, options, name)
-  const toError: S3Context['toError'] = (error, action, key) => toS3StoreError(error, name, action, key)
+  const toError: S3Context['toError'] = (error, action, key) =>
+    toS3StoreError(error, { name, hasConfiguredKey: options.credentials !== undefined }, action, key)
   const head = async (key: string): Promise<ObjectInfo | undefined> => {
     const found = await headS3Object({ client, bucket: options.bucket, fullKey, toError }, key)
     return found && toObjectInfo(key, found)
@@ -269,7 +241,7 @@ async function putObject(
   const content = {
     Key: context.fullKey(key),
     ContentLength: body.length,
-    ChecksumCRC32: computeCrc32(body),
+    ...toChecksumFields(body),
     ...(ifAbsent && { IfNoneMatch: '*' }),
   }
   const send = () =>
@@ -376,7 +348,7 @@ async function deleteCurrentVersion(context: S3Context, key: string): Promise<'d
   } catch (error) {
     // A HEAD response omits the lock without `s3:GetObjectRetention`, and versitygw omits a lock that comes from the
     // bucket's default.
-    if (/protected by object lock/i.test(parseS3Error(error).message)) return 'locked'
+    if (/(protected|forbidden) by object lock/i.test(parseS3Error(error).message)) return 'locked'
     const current = await headS3Object(context, key)
     if (current && isLocked(current)) return 'locked'
     throw context.toError(error, 'delete', key)

@@ -15,7 +15,6 @@ import type { Readable } from 'node:stream'
 import { setTimeout as delay } from 'node:timers/promises'
 import { errors, messageOf } from '../../../core/errors.ts'
 import {
-  computeCrc32,
   type MultipartUpload,
   objectExistsError,
   uploadMismatchError,
@@ -23,7 +22,7 @@ import {
   validateObjectKey,
 } from '../store.ts'
 import { SLICE_BYTES, streamSlices } from '../http.ts'
-import { parseS3Error, type S3Context } from './client.ts'
+import { isStoreFull, parseS3Error, type S3Context, toChecksumFields } from './client.ts'
 
 const MAX_ABORT_ATTEMPTS = 5
 const ABORT_RECHECK_MS = 100
@@ -51,7 +50,9 @@ export async function startS3Upload(context: S3Context, key: string): Promise<Mu
 function createS3Upload(context: S3Context, key: string, id: string): MultipartUpload {
   const { client, bucket, fullKey } = context
   const parts = new Map<number, CompletedPart>()
+  const partSizes = new Map<number, number>()
   const at = { Bucket: bucket, Key: fullKey(key), UploadId: id }
+  const isMissing = () => client.send(new ListPartsCommand({ ...at, MaxParts: 1 })).then(() => false, isUploadMissing)
   /**
    * Returns true if a part failed because its multipart upload no longer exists. In that case a server may close the
    * connection before its error response arrives, so a separate ListParts request checks the upload.
@@ -59,7 +60,7 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
   const isDisconnectFromMissingUpload = async (error: unknown): Promise<boolean> => {
     const { name, status } = parseS3Error(error)
     if (status !== undefined || name === 'AbortError') return false
-    return client.send(new ListPartsCommand({ ...at, MaxParts: 1 })).then(() => false, isUploadMissing)
+    return isMissing()
   }
 
   return {
@@ -67,7 +68,7 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
     id,
 
     async part(number, body, signal) {
-      const crc = computeCrc32(body)
+      const checksum = toChecksumFields(body)
       try {
         const Body = toRequestBody(context, body)
         const command = new UploadPartCommand({
@@ -75,10 +76,11 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
           PartNumber: number,
           Body,
           ContentLength: body.length,
-          ChecksumCRC32: crc,
+          ...checksum,
         })
         const { ETag } = await client.send(command, { abortSignal: signal })
-        parts.set(number, { ETag, ChecksumCRC32: crc })
+        parts.set(number, { ETag, ChecksumCRC32: checksum.ChecksumCRC32 })
+        partSizes.set(number, body.length)
       } catch (error) {
         if (isUploadMissing(error) || (await isDisconnectFromMissingUpload(error)))
           throw uploadNotFoundError(context.name, key, error)
@@ -88,6 +90,11 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
 
     async complete(whole) {
       if (context.checksCreateOnly && (await context.head(key))) throw objectExistsError(key)
+
+      // Ceph 20 checks the checksum, but ignores the declared size and would create the object.
+      const size = [...partSizes.values()].reduce((sum, bytes) => sum + bytes, 0)
+      if (size !== whole.size) throw uploadMismatchError(key, { size, crc32: undefined }, whole)
+
       const Parts = [...parts].sort(([a], [b]) => a - b).map(([PartNumber, part]) => ({ PartNumber, ...part }))
       const expected = { ChecksumType: 'FULL_OBJECT', ChecksumCRC32: whole.crc32, MpuObjectSize: whole.size } as const
       try {
@@ -95,6 +102,9 @@ function createS3Upload(context: S3Context, key: string, id: string): MultipartU
           new CompleteMultipartUploadCommand({ ...at, ...expected, IfNoneMatch: '*', MultipartUpload: { Parts } }),
         )
       } catch (error) {
+        // Ceph answers 500 "already in progress" also for an aborted upload, which no retry can complete.
+        if (/already in progress/i.test(messageOf(error)) && (await isMissing()) && !(await context.head(key)))
+          throw uploadNotFoundError(context.name, key, error)
         throw toCompletionError(context, key, error)
       }
       const stored = await context.head(key)
@@ -135,7 +145,7 @@ function toCompletionError(context: S3Context, key: string, error: unknown): unk
     )
   }
   if (isUploadMissing(error) && name !== 'NoSuchBucket') return uploadNotFoundError(context.name, key, error)
-  if (status === 400) {
+  if (status === 400 && !isStoreFull(error)) {
     return errors.integrity(`${context.name} rejected ${key} after the upload: ${name}: ${messageOf(error)}`, {
       ...retryable,
       next: 'nothing was published; start the backup again',

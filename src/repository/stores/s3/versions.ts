@@ -72,6 +72,10 @@ export function createS3Versions(
     const source = { CopySource: formatCopySource(Bucket, Key, VersionId) }
     if (size > partBytes) await copyInParts({ client, create, source, size, partBytes, signal: undefined })
     else await client.send(new CopyObjectCommand({ ...create, ...source, MetadataDirective: 'REPLACE' }))
+
+    // Ceph 18 ignores the retention in a multipart upload, and applies the bucket's default.
+    if (size > partBytes && lock && ObjectLockMode && ObjectLockRetainUntilDate)
+      await locks?.set(key, { mode: ObjectLockMode, until: ObjectLockRetainUntilDate })
   }
 
   return {

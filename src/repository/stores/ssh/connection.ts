@@ -14,6 +14,7 @@ import { type Daemon, run, startDaemon } from '../../../util/process/run.ts'
 import { quoteShellArg } from '../../../core/shell.ts'
 import { until } from '../../../util/concurrency/wait.ts'
 import { withoutWatchdog } from '../../../util/concurrency/watchdog.ts'
+import { FULL_STORE_ADVICE } from '../store.ts'
 import { EXIT_CODES, OUTPUT_MARKER } from './scripts.ts'
 
 export type SshConnection = ReturnType<typeof createSshConnection>
@@ -63,7 +64,8 @@ export function createSshConnection(config: SshRepositoryConfig, name: string) {
     const reason = stderr || error.message
     if (exitCode === 255) return connectionError(name, reason, error)
     const code = CODE_BY_STDERR.find(([pattern]) => pattern.test(reason))?.[1] ?? 'STORE_UNREACHABLE'
-    return new HoldfastError(code, `Cannot ${action} ${key} in ${name}: ${reason}`, { object: key, cause: error })
+    const next = code === 'SPACE_SHORT' ? FULL_STORE_ADVICE : undefined
+    return new HoldfastError(code, `Cannot ${action} ${key} in ${name}: ${reason}`, { object: key, next, cause: error })
   }
 
   return {

@@ -64,6 +64,25 @@ const broken: [string, string[], (store: Store) => Partial<Store>][] = [
     ['listing'],
     (store) => ({ list: (prefix) => (prefix.endsWith('/') ? store.list(prefix) : (async function* () {})()) }),
   ],
+  [
+    'keeps checksums only of uploads in parts',
+    ['stored checksums'],
+    (store) => ({
+      head: async (key) => {
+        const found = await store.head(key)
+        return found && found.size <= 1000 ? { ...found, crc32: undefined } : found
+      },
+    }),
+  ],
+  [
+    'lists in reverse order',
+    ['listing order'],
+    (store) => ({
+      async *list(prefix) {
+        yield* (await Array.fromAsync(store.list(prefix))).reverse()
+      },
+    }),
+  ],
   ['does not delete', ['listing', 'delete'], () => ({ delete: async () => 'deleted' })],
 ]
 
