@@ -21,7 +21,7 @@ const pgCtl = (...args: string[]) => run(postgresCommand('pg_ctl', ['-w', ...arg
 
 /** Follows the printed steps of an offline restore, starts the copy, and returns what it answers. */
 async function restoreOffline(manifest: Manifest) {
-  const into = source.scratch()
+  const into = join(source.root, manifest.id)
   const point = { manifest, artifacts: source.artifacts, settings: {}, context: contextFor() }
   const { next = [], warnings = [] } = await createUnpackSteps({ into }).stage(point)
   if (OS_USER) await run({ program: 'chown', args: ['-R', OS_USER, into] })
@@ -59,7 +59,8 @@ beforeAll(async () => {
     create role backup login replication in role pg_read_all_data, pg_read_all_settings;
     create role blind login replication in role pg_read_all_data;
     grant execute on function pg_switch_wal() to backup, blind`)
-  await cluster.query(`begin; insert into orders values (0); prepare transaction 'pending'`)
+  // A copy with a prepared transaction needs the source's max_prepared_transactions.
+  await cluster.query(`begin; select pg_current_xact_id(); prepare transaction 'pending'`)
   await cluster.stop()
 
   etc = await createPostgresDir(join(source.root, 'postgresql'), 0o755)
