@@ -1,5 +1,6 @@
 /** Tests that a copy-back restores large objects, does not reuse IDs, and previews what a schema change does to it. */
 import { describe, expect, it } from 'vitest'
+import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { withRestoredSession } from '../../src/postgres/restore/restore-sessions.ts'
 import { resolveRevertedColumns, saveRevert } from '../../src/restore/tables/revert.ts'
 import { findTable, type TableInfo } from '../../src/restore/tables/table-info.ts'
@@ -287,4 +288,16 @@ describe('the preview after a schema change', () => {
     await mistake(setup, change)
     expect(await preview('t')).toMatch(/^50 of 50 come back.*duplicate/s)
   })
+})
+
+it.skipIf(!lookUpProgram('pg_repack.so'))('recreates a table without the trigger of a running pg_repack', async () => {
+  await mistake(
+    `create extension pg_repack; create table t (id int primary key); insert into t values (1);
+     do $$ declare r record; begin select * into r from repack.tables where relid = 't'::regclass;
+       execute r.create_pktype; execute r.create_log; execute r.create_trigger; end $$`,
+    'drop table t cascade',
+  )
+  await copyBack('t')
+  await live('insert into t values (2)')
+  expect(await values('select id from t order by id')).toEqual(['1', '2'])
 })

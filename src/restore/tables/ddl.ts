@@ -7,6 +7,8 @@ import { buffer } from 'node:stream/consumers'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { type Client, prepareConnection, queryColumn, queryValue } from '../../postgres/connection/client.ts'
 import { createTocParser, qualifiedEntryName, type TocEntry } from '../../postgres/backup/dump-toc.ts'
+import { listWorkEntries } from '../../postgres/backup/work-objects.ts'
+import { listInstalledExtensions } from '../../postgres/extensions.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { programEnvironment } from '../../postgres/connection/session-settings.ts'
 import { blankAttverOptions, quoteIdentifier } from '../../postgres/sql/quote.ts'
@@ -206,7 +208,12 @@ async function dumpSchemaEntries(
 ): Promise<TocEntry[]> {
   const entries = await dumpSchema(restored, tree, options)
   const isOmitted = ({ kind }: TocEntry) => UNRELATED_KINDS.test(kind) || ['FK CONSTRAINT', 'STATISTICS'].includes(kind)
-  const omitted = new Set(entries.filter(isOmitted).map(({ id }) => id))
+
+  // An instance from a physical backup still has the trigger of a running pg_repack, which would reject every write.
+  const installed = await listInstalledExtensions(restored)
+  const versions = Object.fromEntries(installed.map(({ name, version }) => [`extension ${name}`, version]))
+  const omitted = new Set([...entries.filter(isOmitted), ...listWorkEntries({ versions }, entries)].map(({ id }) => id))
+
   // Also omit entries that depend on an omitted entry, such as comments.
   return entries.filter(({ id, needs }) => ![id, ...needs].some((needed) => omitted.has(needed)))
 }
