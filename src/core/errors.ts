@@ -311,6 +311,10 @@ export function ignoreErrorCodes(...codes: ErrorCode[]): (error: unknown) => und
 export const hasErrnoCode = (error: unknown, ...codes: string[]): boolean =>
   codes.includes((error as NodeJS.ErrnoException | undefined)?.code ?? '')
 
+/** True if the error or its cause is EIO. A bad sector, and a wrong checksum in ZFS or Btrfs, fail a read that way. */
+export const isDiskError = (error: unknown): boolean =>
+  error instanceof Error && (hasErrnoCode(error, 'EIO') || isDiskError(error.cause))
+
 /** Like `ignoreErrorCodes`, for system errors such as `EEXIST`. */
 export function ignoreErrno(...codes: string[]): (error: unknown) => undefined {
   return (error) => {

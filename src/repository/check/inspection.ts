@@ -1,7 +1,7 @@
 /** The state of one pass over a scope of a repository, and the checks of single records and data objects. */
 import { hash } from 'node:crypto'
 import { CHECK_PARTS, type CheckExtent, sumCheckCounts } from '../../contract/repository-check.ts'
-import { hasErrnoCode, hasErrorCode, isIntegrityError, messageOf } from '../../core/errors.ts'
+import { hasErrorCode, isDiskError, isIntegrityError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { StoredObject } from '../../core/records/schemas.ts'
 import { isArchiveClass } from '../../core/retention/storage-classes.ts'
@@ -132,10 +132,6 @@ export async function findFault(key: string, read: Promise<unknown>): Promise<Ob
     throw error
   }
 }
-
-/** A bad sector, and a wrong checksum in ZFS or Btrfs, fail a read with EIO. */
-const isDiskError = (error: unknown): boolean =>
-  error instanceof Error && (hasErrnoCode(error, 'EIO') || isDiskError(error.cause))
 
 /** Returns the damage without the missing records whose deletion was signed, in the scope of that name. */
 export async function omitDeletedRecords(catalog: Catalog, scope: string, all: FoundDamage[]): Promise<FoundDamage[]> {

@@ -2,7 +2,7 @@
 import { z } from 'zod'
 import { misplacedRecordError, readRecord } from '../catalog/signed-records.ts'
 import type { Verifier } from '../catalog/signing.ts'
-import { errors, ignoreErrorCodes, isIntegrityError } from '../../core/errors.ts'
+import { errors, ignoreErrorCodes, isDiskError, isIntegrityError } from '../../core/errors.ts'
 import { artifactSchema, defineRecord } from '../../core/records/schemas.ts'
 import { type StoreReader, findKeyProblem } from '../stores/store.ts'
 
@@ -167,7 +167,7 @@ export interface FetchableWalArchive extends ReadableWalArchive {
 /**
  * Calls `read` with the number of each copy of a file, until a call finds no damage.
  *
- * @throws The first integrity error if all copies are damaged, or any other error of `read`.
+ * @throws The error of the first copy if all copies are damaged, or any other error of `read`.
  */
 export async function tryWalCopies<T>(
   { archive, store }: Omit<ReadableWalArchive, 'verifier'>,
@@ -179,7 +179,7 @@ export async function tryWalCopies<T>(
     try {
       return await read(copy)
     } catch (error) {
-      if (!isIntegrityError(error)) throw error
+      if (!isIntegrityError(error) && !isDiskError(error)) throw error
       damage ??= error
     }
     if (!(await store.head(walRecordKey(archive, name, copy + 1)))) throw damage

@@ -1,6 +1,6 @@
 /** Turns damaged WAL that the server no longer has into a gap, without deleting or overwriting anything. */
 import { finished } from 'node:stream/promises'
-import { hasErrorCode, ignoreErrorCodes, isIntegrityError } from '../../core/errors.ts'
+import { hasErrorCode, ignoreErrorCodes, isDiskError, isIntegrityError, messageOf } from '../../core/errors.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import type { Store } from '../stores/store.ts'
 import { downloadArtifact, requireStoredObject } from '../stream/download.ts'
@@ -43,10 +43,14 @@ export async function findWalDamage(archive: ReadableWalArchive, name: string): 
     )
     return undefined
   } catch (error) {
-    if (isIntegrityError(error) || hasErrorCode(error, 'NOT_FOUND')) return error.message
+    if (isUnusableCopy(error)) return messageOf(error)
     throw error
   }
 }
+
+/** True if an error shows that a copy of a file is damaged or missing, and not that its store has failed. */
+export const isUnusableCopy = (error: unknown): boolean =>
+  isIntegrityError(error) || isDiskError(error) || hasErrorCode(error, 'NOT_FOUND')
 
 /**
  * Reads the files, and writes a marker for each damaged one. Idempotent.

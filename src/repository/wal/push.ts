@@ -6,7 +6,7 @@ import { basename } from 'node:path'
 import { Readable } from 'node:stream'
 import { signRecord } from '../catalog/signed-records.ts'
 import { blake3Hex, type Signer, type Verifier } from '../catalog/signing.ts'
-import { errors, messageOf, hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
+import { errors, messageOf, hasErrorCode } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records/schemas.ts'
 import { VERSION } from '../../core/version.ts'
 import { parseHistory } from '../../core/wal/lsns.ts'
@@ -23,7 +23,7 @@ import {
   walRecordKey,
   walRecordSchema,
 } from './layout.ts'
-import { verifyWalCopy } from './lost-files.ts'
+import { isUnusableCopy, verifyWalCopy } from './lost-files.ts'
 import { readWalFileSystemId } from './system-id.ts'
 import { forEachConcurrently, mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { digestOfFile } from '../../util/filesystem/digest.ts'
@@ -307,7 +307,7 @@ async function compareWithUnlabeled(job: PushJob): Promise<PushOutcome | undefin
  */
 async function compareWithArchived(job: PushJob): Promise<ArchivedCopies> {
   const { archive, name } = job
-  const ignoreDamage = ignoreErrorCodes('NOT_FOUND', 'SIGNATURE_INVALID', 'INTEGRITY')
+  const ignoreDamage = (error: unknown) => (isUnusableCopy(error) ? undefined : Promise.reject(error))
   const keys = (await listObjects(archive.store, walFilePrefix(archive.archive, name))).map(({ key }) => key)
   const lenient = { ...archive, verifier: acceptUnknownKeys(archive.verifier) }
   let copy = 1

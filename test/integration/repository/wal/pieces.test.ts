@@ -60,6 +60,16 @@ it('stores no piece whose size differs from its range', async () => {
   expect(await listNames()).toHaveLength(1)
 })
 
+it('stores a piece again if the disk cannot read its record', async () => {
+  const { store } = archive
+  const badSector = Object.assign(new Error('input/output error'), { code: 'EIO' })
+  const get: typeof store.get = (key, options) =>
+    key.endsWith('/wal.json') ? Promise.reject(badSector) : store.get(key, options)
+  archive = under.on({ ...store, get })
+  await pushPiece(0, 100)
+  await expectFetched(100)
+})
+
 it('replicates the intact copy of a piece that was stored again', async () => {
   await archive.store.delete((await listWalFiles(archive)).files[0]?.objects[0] ?? '')
   await pushPiece(0, 100)
