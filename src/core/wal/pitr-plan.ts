@@ -171,7 +171,12 @@ export function choosePitrBase(
   const goal = parseRecoveryTarget(target)
   const bases = filterBySystemId(all, options.systemId)
   const timelines = target.timeline === undefined ? listBranchTimelines(archive) : [target.timeline]
-  const candidates = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
+  const found = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
+  // If a child's copy of the segment with the fork is lost, its parent has the only copy, but is no second history.
+  const isAncestorOf = ({ timeline: own, window }: TimelineCandidate, timeline: number) =>
+    (goal.kind === 'time' || goal.kind === 'endOfLog') &&
+    archive.histories[timeline]?.some((fork) => fork.timeline === own && parseLsn(window.to.lsn) <= parseLsn(fork.lsn))
+  const candidates = found.filter((parent) => !found.some(({ timeline }) => isAncestorOf(parent, timeline)))
   // A timeline that has not diverged from an earlier candidate at the target yields the same state.
   const [only, ...others] = candidates.filter(
     (branch, index) =>
@@ -185,6 +190,7 @@ export function choosePitrBase(
       timeline > only.timeline &&
       !candidates.some((candidate) => candidate.timeline === timeline) &&
       !isBeforeFork(goal, only.timeline, timeline, archive) &&
+      !(goal.kind === 'time' && isAncestorOf(only, timeline)) &&
       archive.segments.some(
         ({ wal, storedAt }) => parseSegmentTimeline(wal) === timeline && storedAt > only.window.to.time,
       ),
