@@ -4,6 +4,7 @@ import {
   ListObjectVersionsCommand,
   PutObjectCommand,
   PutObjectRetentionCommand,
+  S3Client,
 } from '@aws-sdk/client-s3'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import {
@@ -119,7 +120,17 @@ async function overwrite(Bucket: string, Key: string, body: string, StorageClass
 it('deletes the old version after moving an object that has no checksum', async () => {
   await s3.createBucket('no-checksums', { versions: true })
   const store = s3.open('no-checksums')
-  await store.put(KEY, Buffer.from('an artifact'), { ifAbsent: true })
+  // The store's own writes have a checksum, and by default so have those of the SDK.
+  const { endpoint, region, credentials } = s3.client.config
+  const client = new S3Client({
+    endpoint,
+    region,
+    credentials,
+    forcePathStyle: true,
+    requestChecksumCalculation: 'WHEN_REQUIRED',
+  })
+  const put = new PutObjectCommand({ Bucket: 'no-checksums', Key: `kept here/${KEY}`, Body: 'an artifact' })
+  await client.send(put).finally(() => client.destroy())
   expect(await store.head(KEY)).not.toHaveProperty('crc32')
   expect(await classesOf(store).moveTo(KEY, 'GLACIER_IR')).toBe('moved')
   expect((await versionsOf('no-checksums')).map(({ StorageClass }) => StorageClass)).toEqual(['GLACIER_IR'])
