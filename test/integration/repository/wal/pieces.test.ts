@@ -64,7 +64,7 @@ it('stores a piece again if the disk cannot read its record', async () => {
   const { store } = archive
   const badSector = Object.assign(new Error('input/output error'), { code: 'EIO' })
   const get: typeof store.get = (key, options) =>
-    key.endsWith('/wal.json') ? Promise.reject(badSector) : store.get(key, options)
+    key.endsWith('.piece/wal.json') ? Promise.reject(badSector) : store.get(key, options)
   archive = under.on({ ...store, get })
   await pushPiece(0, 100)
   await expectFetched(100)
