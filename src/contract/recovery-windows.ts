@@ -1,5 +1,5 @@
 /** The recovery windows that the worker of a database host reports. */
-import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
+import { getWindowEnd, type RecoveryWindow, type RecoveryWindows } from '../core/wal/pitr-plan.ts'
 import type { StreamedPosition } from './wal-stream.ts'
 
 /**
@@ -10,6 +10,20 @@ export interface ObservedWindows extends RecoveryWindows {
   inspectedAt: number
   /** The receiver's position, if the WAL is streamed into this repository. It may be newer than the windows. */
   streamed?: StreamedPosition
+}
+
+/**
+ * Returns the time (epoch milliseconds) up to which a window is known to have every commit. That is later than its last
+ * commit only if the receiver has stored all of the server's WAL since then.
+ */
+export function findCompleteTime({ streamed, gaps }: ObservedWindows, window: RecoveryWindow): number {
+  const { systemId, timeline, firstWal = '', completeAt } = streamed ?? {}
+  const isContinued =
+    systemId === window.systemId &&
+    timeline === window.timeline &&
+    firstWal <= window.to.wal &&
+    !gaps.some(({ afterWal }) => afterWal === window.to.wal)
+  return completeAt && isContinued ? Date.parse(completeAt) : getWindowEnd(window)
 }
 
 /**

@@ -8,6 +8,7 @@ import { z } from 'zod'
 import { type PageReport, pageReportSchema } from '../points/page-report.ts'
 import { POINT_KINDS } from '../points/ids.ts'
 import type { VerificationDepth } from '../points/verification-depths.ts'
+import type { WalReplay } from '../wal/wal-replay.ts'
 import type { WarningId } from '../warnings.ts'
 import { type ListedTableChange, rowCountersSchema, writeHistorySchema } from './table-activity.ts'
 
@@ -540,6 +541,8 @@ export interface PointSummary
    * verification failure. A failure is resolved when a later verification passes at the same or a greater depth.
    */
   verified: boolean
+  /** For a base backup: the last test of the WAL that leads to it. */
+  walReplay?: WalReplay
   /**
    * Set if the recovery point was applied to a warm standby, last at `at`. With `isVerified`, it counts as verified for
    * the status and the RPO, and for nothing else.

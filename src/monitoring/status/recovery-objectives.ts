@@ -2,7 +2,7 @@
  * Computes the status of a source: its newest recovery points, their freshness, and whether it meets its recovery
  * objectives. Performs no I/O.
  */
-import type { ObservedWindows } from '../../contract/recovery-windows.ts'
+import { findCompleteTime, type ObservedWindows } from '../../contract/recovery-windows.ts'
 import { formatDuration, parseDurationSeconds } from '../../core/format.ts'
 import { canBeBase } from '../../core/points/delta-policy.ts'
 import type { PageViolation } from '../../core/points/page-report.ts'
@@ -144,11 +144,7 @@ function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefin
   const [last] = ends
   if (!wal || !last) return sincePoint
   const isUnbroken = countWalGaps(wal) === 0 || Date.parse(point.completedAt) >= Date.parse(last.from.time)
-
-  // The time of an upload says too little about a stream: an idle server causes none, and a backlog has old WAL.
-  const { systemId, timeline, firstWal = '', completeAt } = wal.streamed ?? {}
-  const isContinued = systemId === last.systemId && timeline === last.timeline && firstWal <= last.to.wal
-  const end = completeAt && isContinued ? Date.parse(completeAt) : getWindowEnd(last)
+  const end = findCompleteTime(wal, last)
   return isUnbroken ? Math.min(sincePoint, Math.max(0, (now - end) / 1000)) : sincePoint
 }
 
