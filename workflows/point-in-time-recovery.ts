@@ -2,6 +2,7 @@
 import type { RecoveryReport } from '../src/contract/results.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { unlessEmpty } from './lib/run-state.ts'
+import { withRecoveredDump } from './restore-steps/dump-from-wal.ts'
 import { executeRestore } from './restore-steps/execute.ts'
 import { toNewInstanceRequest } from './restore-steps/request.ts'
 
@@ -14,7 +15,9 @@ export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
   kind: 'pitr',
   async execute(input, run) {
     const { target } = input
-    const { report, point } = await executeRestore(run, toNewInstanceRequest(input))
+    const { report, point } = await withRecoveredDump(run, input.source, () =>
+      executeRestore(run, toNewInstanceRequest(input)),
+    )
 
     // The activity fails unless the instance reports where replay stopped. Without WAL, the data is that of the backup.
     const {

@@ -4,6 +4,7 @@ import type { Preview } from '../src/contract/decisions.ts'
 import { formatRestoreCommand } from '../src/contract/restore-request.ts'
 import { toRestoreScope } from '../src/contract/restore-scope.ts'
 import { isLiveDestination, toServerDestination } from '../src/contract/restore-sequence.ts'
+import { isTemporaryRepository } from '../src/contract/wal-recovery.ts'
 import { formatWarning } from '../src/core/warnings.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
@@ -13,6 +14,7 @@ import { rootFailure, workflowFailure } from './lib/failure.ts'
 import { type PointLocation, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 import { takeClosingBackup } from './restore-steps/closing-backup.ts'
+import { withRecoveredDump } from './restore-steps/dump-from-wal.ts'
 import { executeRestore } from './restore-steps/execute.ts'
 import {
   replacesSourceData,
@@ -21,7 +23,7 @@ import {
   toActivityInput,
   toNewInstanceRequest,
 } from './restore-steps/request.ts'
-import { selectPoint } from './restore-steps/select-and-check.ts'
+import { getLastingName, selectPoint } from './restore-steps/select-and-check.ts'
 
 /**
  * Checks a backup (recovery point) and restores it, either to a new instance or in place, over the live data.
@@ -41,12 +43,7 @@ import { selectPoint } from './restore-steps/select-and-check.ts'
 export const restore = defineWorkflow('restore', {
   kind: (input) => `restore ${toRestoreScope('restore', input)?.target}`,
   async execute(input, run) {
-    let request = await resolveDestination(run, input)
-    if (isLiveDestination(request.destination) && !request.confirm) request = await confirmRestore(run, input, request)
-
-    const { report } = await executeRestore(run, request).catch((error: unknown) => {
-      throw suggestPreview(error, { ...input, recoveryPoint: request.recoveryPoint })
-    })
+    const { request, report } = await withRecoveredDump(run, input.source, () => confirmAndRestore(run, input))
 
     const closingBackup = replacesSourceData(request)
       ? await takeClosingBackup(run, input.source, `after the restore of ${report.id}`)
@@ -54,6 +51,16 @@ export const restore = defineWorkflow('restore', {
     return { ...report, closingBackup, notes: unlessEmpty(run.notes), warnings: unlessEmpty(run.warnings) }
   },
 })
+
+async function confirmAndRestore(run: Run, input: ParsedInput<'restore'>) {
+  let request = await resolveDestination(run, input)
+  if (isLiveDestination(request.destination) && !request.confirm) request = await confirmRestore(run, input, request)
+
+  const { report } = await executeRestore(run, request).catch((error: unknown) => {
+    throw suggestPreview(error, { ...input, recoveryPoint: request.recoveryPoint })
+  })
+  return { request, report }
+}
 
 /**
  * Converts the input to a request. For a named server, finds out whether the database exists, and whether it is the
@@ -96,7 +103,7 @@ async function confirmRestore(
 
     // `latest` is resolved only once, so that a later backup of the broken data cannot become the recovery point.
     const isRefresh = selected !== undefined
-    selected ??= await selectPoint(job)
+    if (!selected || isTemporaryRepository(selected.repository)) selected = await selectPoint(job)
 
     const { id } = selected
     const { result } = await withReplicaFallback(run, selected, (repository) =>
@@ -110,7 +117,7 @@ async function confirmRestore(
   const { fingerprint, atRisk } = await awaitConfirmation(run, input, () => withRetrieval(run, preview))
   return {
     ...request,
-    recoveryPoint: selected?.id ?? request.recoveryPoint,
+    recoveryPoint: selected ? getLastingName(selected) : request.recoveryPoint,
     confirm: fingerprint,
     confirmedPreview: { atRisk },
   }

@@ -44,7 +44,8 @@ import {
   resolveRepositoryHost,
   resolveRestoreHost,
 } from './source-host.ts'
-import { countStoredBytes, createPublishActivities } from './publish.ts'
+import { createPublishActivities } from './publish.ts'
+import { countStoredBytes } from '../../src/drivers/staged-backup.ts'
 import {
   openSourceRepository,
   type RecoveryPointRef,
@@ -60,7 +61,7 @@ import type { BackupFormat } from '../../src/core/records/driver-results.ts'
 import { isAbandonedPoint } from '../../src/core/points/forked-history.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { limitPreflights, type PreflightInput, runPreflight } from './preflight.ts'
-import { findClusterSource } from '../../src/config/cluster-source.ts'
+import { listWalSourceCandidates } from '../../src/config/wal-source.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
 export interface ResolvedSource {
@@ -92,7 +93,9 @@ export interface ResolvedSource {
   /** True if the driver can restore only its backups, and no moment between them. Set only for a restore. */
   lacksReplay?: true
   /** With `lacksReplay`, the physical source that archives the WAL of the same server. */
-  clusterSource?: string
+  walSource?: string
+  /** True if the source lacks `walSource`, although the configuration has a physical source. */
+  mayHaveUnlinkedWal?: true
   /** The objectives of a restore. Set only if `resolveSource` was called with `repositoryOnly` or `inPlace`. */
   objectives?: RecoveryObjectives
 }
@@ -259,9 +262,13 @@ export function createBackupActivities(services: Services) {
 async function describeReplay(
   { config }: Services,
   source: string,
-): Promise<Pick<ResolvedSource, 'lacksReplay' | 'clusterSource'>> {
-  const { pointInTime } = await loadDriver(getSourceConfig(config, source))
-  return pointInTime?.plan ? {} : { lacksReplay: true, clusterSource: await findClusterSource(config, source) }
+): Promise<Pick<ResolvedSource, 'lacksReplay' | 'walSource' | 'mayHaveUnlinkedWal'>> {
+  const settings = getSourceConfig(config, source)
+  if ((await loadDriver(settings)).pointInTime?.plan) return {}
+  const mayHaveUnlinkedWal = listWalSourceCandidates(config, source).length > 0 || undefined
+  // A drill without a site may lack the physical source.
+  const { walSource = '' } = getTraits(settings)
+  return { lacksReplay: true, walSource: config.sources[walSource] && walSource, mayHaveUnlinkedWal }
 }
 
 const DUE_CHECK_CACHE_MS = 3_600_000

@@ -1,7 +1,7 @@
 /** Activities that check a staged backup and then publish or discard it. The manifest is always written last. */
 import { describeShortLock, extendLocks, LOCK_EXTENSION_VALID_MS } from '../../src/repository/catalog/extend-locks.ts'
 import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
-import { readStagedBackup, type StagedBackup } from '../../src/repository/catalog/pending-backup.ts'
+import { readStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import { findBackupInterval, findVerificationInterval } from '../../src/config/merge-retention-settings.ts'
 import { advanceGap } from '../../src/core/retention/backup-gap.ts'
@@ -15,9 +15,9 @@ import {
   listOtherTableShrinks,
   parseShrinkThreshold,
 } from '../../src/core/retention/shrink.ts'
-import { checkSize } from './check-size.ts'
+import { checkSize } from '../../src/drivers/check-size.ts'
+import { describeStagedBackup } from '../../src/drivers/staged-backup.ts'
 import { readTakeoverNumber } from '../../src/temporal/notices.ts'
-import { VERSION } from '../../src/core/version.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
 import { isActivityAbandoned, requireCurrentAttempt } from '../runtime/stale-attempt.ts'
@@ -25,7 +25,6 @@ import { recordPageViolation } from '../verify/record-result.ts'
 import { describeFork } from '../../src/core/points/forked-history.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { adviseOnTableChange, listTableChanges } from '../../src/core/retention/table-changes.ts'
-import { omitWorkTables } from '../../src/postgres/backup/work-objects.ts'
 
 /**
  * Identifies a staging record, which describes an uploaded but unpublished backup. `digest` is the record's hash, and
@@ -96,17 +95,11 @@ export function createPublishActivities(services: Services) {
       // Another worker may have deleted a parent since the cached listing, and no later check covers pgBackRest
       // backups.
       const points = await (dependsOn.length > 0 ? catalog.listPoints(source) : catalog.listEarlierPoints(source, id))
-      const counts = countItems(staged)
+      const described = describeStagedBackup(id, staged)
       // An imported backup says nothing about the current size of the source.
       const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
-      const { reference, startedAt: createdAt, sizeBytes, content, versions } = staged
-      const measured = { source, id, kind, driver, label: reference?.label, createdAt, sizeBytes, counts, content }
-      const guard = await checkSize(
-        catalog,
-        { ...measured, versions, counters: staged.consistency.counters },
-        points,
-        threshold,
-      )
+      const measured = { ...described, source, kind, driver, label: staged.reference?.label }
+      const guard = await checkSize(catalog, { ...measured, counters: staged.consistency.counters }, points, threshold)
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
       const parents = staged.delta?.parents ?? [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
       // The locks were first extended when the base was selected.
@@ -114,42 +107,23 @@ export function createPublishActivities(services: Services) {
       const refusal = isLong ? await extendLocks(store, { source, keys }) : undefined
       const lockWarning = refusal && describeShortLock(id, refusal)
       const manifest: Manifest = {
-        format: 'holdfast/v1',
-        type: 'manifest',
+        ...described,
         source,
-        id,
         driver,
         kind,
-        createdAt: staged.startedAt,
-        completedAt: staged.completedAt ?? new Date().toISOString(),
         description: input.description,
         schemaVersion: input.schemaVersion,
         tags: input.tags,
-        holdfastVersion: VERSION,
-        sizeBytes: staged.sizeBytes,
-        storedBytes: countStoredBytes(id, staged),
-        fileCount: staged.fileCount,
-        counts,
         ...guard,
         repairs: listRepairsToCarry(points),
         gap:
           staged.imported || kind === 'recovered'
             ? undefined
             : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
-        artifacts: staged.artifacts,
-        chunkIndex: staged.chunkIndex,
-        reference: staged.reference,
-        consistency: staged.consistency,
-        content: staged.content,
-        inventory: staged.inventory,
-        versions: staged.versions,
         encryption: { recipients: listRecipients(config.encryption) },
         parents,
-        deltaNumber: staged.delta?.deltaNumber,
         takeover: await readTakeoverNumber(services.client),
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...toWarnings('object-lock', lockWarning)],
-        omissions: staged.imported ? undefined : (staged.omissions ?? []),
-        imported: staged.imported,
         workflowId: input.workflowId,
         runId: input.runId,
       }
@@ -192,31 +166,6 @@ function describePublished(points: readonly PointSummary[], id: string): Publica
     ...changes.map((change) => adviseOnTableChange(point.source, change)),
   ]
   return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
-}
-
-/**
- * Returns the stored size of a backup in bytes: the size that an engine such as pgBackRest reported, or else the sum of
- * its own objects.
- */
-export const countStoredBytes = (id: string, { storedBytes, artifacts, chunkIndex }: StagedBackup): number =>
-  storedBytes ??
-  artifacts.reduce(
-    (sum, own) => sum + (parsePointKey(own.key)?.id === id ? own.storedBytes : 0),
-    chunkIndex?.storedBytes ?? 0,
-  )
-
-/**
- * Returns the item counts of a backup by unit, as reported by the driver. Adds the total number of rows if the backup
- * has table statistics, without the work tables of tools.
- */
-function countItems({ counts, content, versions }: StagedBackup): Record<string, number> {
-  const rows =
-    content && Object.values(omitWorkTables(content, { versions }).tables).reduce((sum, table) => sum + table.rows, 0)
-  return Object.fromEntries(
-    Object.entries({ rows, ...counts }).flatMap(([unit, count]) =>
-      count !== undefined && Number.isFinite(count) ? [[unit, count]] : [],
-    ),
-  )
 }
 
 /**

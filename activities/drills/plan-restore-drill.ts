@@ -15,6 +15,7 @@ import type { SetRecord } from '../../src/core/points/sets.ts'
 import { findArchiveClass } from '../../src/core/retention/storage-classes.ts'
 import { intersectRanges, pickRandomTime, type TimeRange } from '../../src/core/time/time-ranges.ts'
 import { chooseRecoveryPoint, listChoiceWarnings } from '../../src/restore/choose-point.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 import { listSetMembers } from '../../src/restore/choose-set.ts'
 import { createSetActivities, resolveSetObjectives } from '../backup/sets.ts'
 import { type Services, getSourceRepositories } from '../runtime/services.ts'
@@ -76,8 +77,12 @@ export function createRestoreDrillActivities(services: Services) {
       sources: string[]
       windows: WindowsBySource
     }): Promise<RestoreDrillPlan> {
-      const { drill, sources, windows } = input
-      if (drill.from === 'random-time') return chooseMoment(services, drill, sources, windows)
+      const { drill, sources } = input
+      if (drill.from === 'random-time') return chooseMoment(services, drill, sources, input.windows)
+
+      // The WAL of another source does not continue a dump.
+      const hasOwnWal = ([source]: [string, unknown]) => !getTraits(getSourceConfig(config, source)).canUseServerWal
+      const windows = Object.fromEntries(Object.entries(input.windows).filter(hasOwnWal))
       const plan = await (drill.set === undefined
         ? choosePoint(services, drill, windows)
         : chooseSet(services, drill.set, drill.from, sources))

@@ -93,7 +93,7 @@ export function describeRestorePreview({
       ...preview,
       action: `Create ${target.name} from ${origin}`,
       loss: [
-        'Nothing more: the database does not exist, so no safety backup is needed. The writes after the backup do not come back.',
+        `Nothing more: the database does not exist, so no safety backup is needed. ${manifest.consistency.endsAtDrop ? 'It comes back with its last commit' : 'The writes after the backup do not come back'}.`,
       ],
     }
   const ofSource = `A safety backup of the source is taken first. Do not rely on it for ${options.into}, which may be outside the source.`

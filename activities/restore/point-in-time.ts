@@ -6,9 +6,9 @@ import { listDataWorkers } from '../../src/temporal/task-queues.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { instanceDir, listInstanceDirs } from './instance-dirs.ts'
 import { listSourceHosts } from '../../src/config/sites.ts'
-import { getSourceConfig, type Services, getSourceRepositories } from '../runtime/services.ts'
+import { getSourceConfig, type Services, getSourceRepositories, toCollectorOptions } from '../runtime/services.ts'
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
-import { listSourceRepositories } from '../../src/config/lookup.ts'
+import { readHistory } from '../../src/monitoring/status/read-history.ts'
 import { createArchiverProbe } from '../../src/monitoring/status/archiver-failures.ts'
 import {
   addArchiverFailure,
@@ -39,14 +39,11 @@ export function createPitrActivities(services: Services) {
      */
     inspectRestoreOptions: withContext(
       async ({ source, withWindows }: { source: string; withWindows: boolean }, { host }) => {
-        const { pointInTime, liveServerHint } = await services.repositoryDriver(source, host)
-        const listPoints = createStoredPointLister(
-          services,
-          source,
-          listSourceRepositories(getSourceConfig(services.config, source)),
-        )
-        const archive = withWindows ? await pointInTime?.window?.(listPoints) : undefined
-        return { liveServerHint, windows: archive?.windows.filter(({ isBackupOnly }) => !isBackupOnly) ?? [] }
+        const { liveServerHint } = await services.repositoryDriver(source, host)
+        const history = withWindows ? await readHistory(toCollectorOptions(services), source, { host }) : undefined
+        if (history?.problem && history.walSource === undefined)
+          throw errors.storeUnreachable(`Cannot read the WAL of ${source}: ${history.problem}`, { object: source })
+        return { liveServerHint, windows: history?.windows ?? [] }
       },
     ),
 

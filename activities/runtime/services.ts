@@ -2,6 +2,7 @@
  * Defines the dependencies that a worker injects into activities. The interface is small so that tests can implement
  * it.
  */
+import { basename, join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import type { Catalog } from '../../src/repository/catalog/catalog.ts'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
@@ -19,10 +20,12 @@ import {
   type SourceRepositories,
   openSourceRepositories,
 } from '../../src/restore/source-repositories.ts'
+import { isTemporaryRepository, TEMPORARY_REPOSITORY } from '../../src/contract/wal-recovery.ts'
+import type { RepositoryDriver } from '../../src/monitoring/status/opened-services.ts'
+import { openTemporaryRepository } from '../../src/restore/wal/temporary-repository.ts'
 import { measureTransfer } from './estimate-completion.ts'
 
-/** The operations of a driver that work without the live source. */
-export type RepositoryDriver = Omit<Source, 'preflight' | 'backup' | 'inPlace'>
+export type { RepositoryDriver }
 
 /** The bandwidth and concurrency limits that all transfers of a worker to one repository share. */
 export interface RepositoryLimits {
@@ -71,19 +74,29 @@ export interface Services {
 
 export { getSourceConfig }
 
-/** Opens the store and catalog of a source's own repository, or of the named replica repository. */
+/** Opens the store and catalog of a source's own repository, of the named replica, or of a temporary repository. */
 export async function openSourceRepository(services: Services, source: string, replica?: string) {
+  if (isTemporaryRepository(replica)) {
+    const root = services.scratchRoot(getSourceConfig(services.config, source))
+    return openTemporaryRepository(join(root, basename(replica.slice(TEMPORARY_REPOSITORY.length))))
+  }
   const repository = resolveRepositoryName(services.config, source, replica)
   return { store: await services.store(repository), catalog: await services.catalog(repository) }
 }
+
+/** Returns the services in the form that the status and the choice of a recovery point take. */
+export const toCollectorOptions = (services: Services) => ({
+  config: services.config,
+  services,
+  client: async () => services.client,
+})
 
 /** Returns the repositories among which a recovery point of a source is chosen. */
 export const getSourceRepositories = (
   services: Services,
   source: string,
   scope?: RepositoryScope,
-): SourceRepositories =>
-  openSourceRepositories({ config: services.config, services, client: async () => services.client }, source, scope)
+): SourceRepositories => openSourceRepositories(toCollectorOptions(services), source, scope)
 
 /** Identifies a recovery point. */
 export interface RecoveryPointRef {

@@ -28,7 +28,7 @@ export const LAYERS = [
     (name) => `util/${name}`,
   ),
   ...['applications', 'repository', 'driver-kit', 'postgres', 'drivers'],
-  ...['config', 'failover', 'temporal'],
+  ...['config', 'failover', 'temporal', 'restore/history'],
   ...['status', 'notify', 'reports', 'doctor'].map((name) => `monitoring/${name}`),
   ...['restore', 'warm-standby', 'web', 'cli'],
 ].map((name) => `src/${name}`)

@@ -148,7 +148,9 @@ const WINDOW = {
   timeline: 1,
   from: { lsn: '0/1', time: ago(7 * 24 * 60), label: POINT },
   to: { lsn: '0/2', time: ago(1), wal: '' },
-}
+  completeAt: ago(1),
+  endReason: 'last-commit',
+} as const
 
 const atSampleTime = (context: FormContext): FormContext => ({ ...context, once: new Date(SAMPLE_NOW).toISOString() })
 const RESTORE_FORM = {
@@ -224,10 +226,7 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     ),
   restore: (context) => restorePage({ ...RESTORE_FORM, servers: ['staging'] }, atSampleTime(context)),
   'restore-time': (context) =>
-    restorePage(
-      { ...RESTORE_FORM, isPointInTime: true, windows: { windows: [WINDOW], gaps: [] } },
-      atSampleTime(context),
-    ),
+    restorePage({ ...RESTORE_FORM, isPointInTime: true, windows: [WINDOW] }, atSampleTime(context)),
   instances(context) {
     const shared = { ...INSTANCE, recoveryPoint: POINT, owner: 'bo', createdAt: ago(5) }
     const kept = {

@@ -213,7 +213,8 @@ export const RETRIEVE_OPTION = [
   false,
 ] as const
 
-function parseTime(text: string): string {
+/** Parses the argument of an option to ISO 8601. Throws unless it has its offset from UTC. */
+export function parseTime(text: string): string {
   if (/^\d{4}-.*T.*(Z|[+-]\d\d:\d\d)$/.test(text) && Date.parse(text)) return new Date(text).toISOString()
   throw new InvalidArgumentError('Write a time with its offset, like 2026-01-15T12:00:00Z')
 }

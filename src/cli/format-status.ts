@@ -24,6 +24,7 @@ import {
   type SourceStatus,
 } from '../monitoring/status/recovery-objectives.ts'
 import type { SourceStats } from '../monitoring/status/growth-stats.ts'
+import { describeUnlinked, formatHistory } from '../monitoring/status/source-history.ts'
 import { formatSiteLoss } from '../monitoring/status/site-loss.ts'
 import { formatDifferences } from '../contract/warm-standby.ts'
 import { formatStandbyStatus } from '../monitoring/status/warm-standbys.ts'
@@ -112,6 +113,20 @@ export function formatProjection({ repository, projection }: RepositoryUsage): s
       : '',
     monthly ? `\n  traffic: ${formatMonthlyTraffic(monthly)}, without WAL and restores` : '',
   ].join('')
+}
+
+/** Formats one line for each source with WAL: how far it can go back, and what a failure would lose. */
+export function formatHistories(sources: readonly SourceOverview[]): string[] {
+  const formatTime = (time: string) => time.replace(/\.\d+Z$/, 'Z')
+  const lines = sources.flatMap((status) => {
+    const { source, history, dropped, isUnknown } = status
+    const loss = dropped ? '' : `; would lose at most ${formatPotentialLoss(status)}`
+    return history && !isUnknown ? `${source} can go back to ${formatHistory(history, formatTime)}${loss}` : []
+  })
+  const advice = Map.groupBy(sources, ({ walSourceAdvice }) => walSourceAdvice)
+  for (const [next, unlinked] of advice)
+    if (next) lines.push(`HINT ${describeUnlinked(unlinked.map(({ source }) => source))}: ${next}`)
+  return lines
 }
 
 /** Formats the point-in-time recovery windows of a source and the gaps in its WAL. */

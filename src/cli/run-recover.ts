@@ -4,6 +4,7 @@ import { viewConfigAsOf } from '../config/as-of.ts'
 import { parseConfig } from '../config/load.ts'
 import { getConfigEntry, getSourceConfig } from '../config/lookup.ts'
 import { DEFAULT_CONFIG_FILE } from '../config/read-file.ts'
+import type { ReplayPlan } from '../contract/wal-recovery.ts'
 import type { Progress } from '../core/progress.ts'
 import { openRecovery } from '../restore/kit/recover.ts'
 import { formatWarnings } from '../temporal/runs/format.ts'
@@ -30,6 +31,7 @@ interface RecoverOptions {
   to?: string[]
   point?: string[]
   set?: string
+  time?: string
   repository?: string[]
   skipUnrestorable?: boolean
   acceptDifference?: string[]
@@ -69,15 +71,15 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   const prepared = await prepareDatabases(recovered, context.options.asOf)
   const config = viewConfigAsOf(prepared.config, context.options.asOf)
   const services = await context.wiring.openServices(config)
-  const recovery = openRecovery({ config, services, recovered })
+  const recovery = openRecovery({ config, services, recovered }, options.time)
   try {
     await requireUnmovedRepositories(services, config, recovered.file)
     for (const name of named) getSourceConfig(config, name)
     const { plan, warnings } = await recovery.plan(new Map(Object.entries(points)), options.set)
     warnings.push(...prepared.warnings)
-    const rows = plan.map(({ name, point, holders }) => [
-      ...[name, getSourceConfig(config, name).driver, point?.id ?? 'NONE', point ? formatBytes(point.sizeBytes) : '-'],
-      ...[point?.verified ? 'yes' : 'NO', holders.join(', ')],
+    const rows = plan.map(({ name, point, holders, replay, isVerified = point?.verified }) => [
+      ...[name, getSourceConfig(config, name).driver, replay ? formatReplay(replay) : (point?.id ?? 'NONE')],
+      ...[point ? formatBytes(point.sizeBytes) : '-', isVerified ? 'yes' : 'NO', holders.join(', ')],
     ])
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
     output.note([...formatWarnings(warnings), ...table, ''].join('\n'))
@@ -106,10 +108,13 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   }
 }
 
+const formatReplay = ({ time, completeAt = time }: ReplayPlan): string =>
+  `WAL up to ${Date.parse(completeAt) < Date.parse(time) ? completeAt : time}`
+
 interface TargetRequest {
   config: Config
   folder: string
-  plan: { name: string; point?: object }[]
+  plan: { name: string; point?: object; followsDatabases?: boolean }[]
   /** The answers so far, by source. Receives the new ones. */
   targets: Map<string, string>
   server?: string
@@ -118,8 +123,8 @@ interface TargetRequest {
 async function askForTargets({ config, folder, plan, targets, server }: TargetRequest, ask: Ask): Promise<void> {
   const servers = new Map<string, string>()
   let lastServer: string | undefined
-  for (const { name, point } of plan) {
-    if (!point) continue
+  for (const { name, point, followsDatabases } of plan) {
+    if (!point || followsDatabases) continue
     const source = getSourceConfig(config, name)
     const askFor = (what: string, suggestion?: string) =>
       ask(`Where should ${name} go? Enter ${what}, "keep" if it is intact, or "skip"`, { suggestion })

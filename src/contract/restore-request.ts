@@ -264,5 +264,6 @@ export function formatRestoreCommand(
       ? option
       : [value].flat().map((item) => `${option}${separator}${quoteShellArg(String(item))}`)
   })
-  return ['holdfast restore', request.source, request.recoveryPoint, ...words].join(' ')
+  const isChosenByTime = request.recoveryPoint === 'latest' && used.has('target')
+  return ['holdfast restore', request.source, ...(isChosenByTime ? [] : [request.recoveryPoint]), ...words].join(' ')
 }

@@ -52,6 +52,8 @@ export interface SourceTraits {
   canRevertColumns?: boolean
   /** True if a restore to a time can use the WAL that another source archives for the same server. */
   canUseServerWal?: boolean
+  /** The name of that other source, if the configuration states it. */
+  walSource?: string
   /** How far back point-in-time recovery must reach, such as `7d`. */
   pitrWindow?: string
   /** True if the driver says when the next backup is due. */

@@ -171,6 +171,8 @@ export interface BackupRequest {
   baseSource?: ArtifactSource
   /** Reads the manifest of the source's newest recovery point, of those that pass `filter` if it is given. */
   readPrevious?(filter?: (point: PointSummary) => boolean): Promise<Manifest | undefined>
+  /** Set if the backup reads a restored copy. This backup of the original server has the settings to record. */
+  original?: { manifest: Manifest; artifacts: ArtifactSource }
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
   /**
@@ -241,6 +243,13 @@ export interface ReplayStopTarget {
   sequence?: number
   endOfLog?: boolean
   timeline?: number
+  /**
+   * With `time` and `timeline`: if the WAL ends or has a gap before that time, replay stops after the last commit that
+   * it can reach.
+   */
+  acceptsEarlierEnd?: boolean
+  /** With `time`: the OID of a database. If it was dropped by then, replay stops before its files are removed. */
+  beforeDropOf?: number
 }
 
 /**
@@ -279,6 +288,8 @@ export interface RestoreOutput {
   target: RestoredInstance
   /** The position at which WAL replay stopped. Set only by engines that replay WAL. */
   stoppedAt?: ReplayEnd
+  /** The reason why replay stopped before its target time, as `acceptsEarlierEnd` or `beforeDropOf` allow. */
+  stoppedEarly?: 'end-of-wal' | 'drop'
   bytes: number
   /** Information for the operator. */
   notes?: string[]

@@ -35,7 +35,7 @@ class WalUnavailableError extends HoldfastError {}
  * Implements `chooseRecoveryPoint` for a query with a target. Throws TARGET_OUT_OF_RANGE if no recovery point leads to
  * it.
  */
-export async function chooseBaseBackup(lister: PointLister, target: PitrTarget) {
+export async function chooseBaseBackup(lister: PointLister, target: PitrTarget, among?: readonly string[]) {
   const unread: string[] = []
   const found = await searchRepositories(lister, {
     rank: (name) =>
@@ -43,7 +43,7 @@ export async function chooseBaseBackup(lister: PointLister, target: PitrTarget) 
         unread.push(name)
         throw error
       }),
-    select: (listing) => selectInRepository(lister, target, listing),
+    select: (listing) => selectInRepository(lister, target, listing, among),
     canFallBack: (error) => !(error instanceof WalUnavailableError) && FALLBACK_CODES.includes(error.code),
     isExpected: ({ code }) => code === 'TARGET_OUT_OF_RANGE',
   })
@@ -58,10 +58,13 @@ async function selectInRepository(
   lister: PointLister,
   target: PitrTarget,
   { repository, points, problems, onlyId }: RepositoryListing,
+  among: readonly string[] | undefined,
 ) {
   const { source } = lister
-  const candidates = points.filter(({ id }) => id === (onlyId ?? id))
+  const candidates = points.filter(({ id }) => id === (onlyId ?? id) && (among?.includes(id) ?? true))
   if (candidates.length === 0) checkNewerPoints(problems, undefined)
+  if (candidates.length === 0 && among)
+    throw errors.targetOutOfRange(`${repository} has no base backup of ${source} from before that moment`)
   const [catalog, wal] = await Promise.all([lister.catalog(repository), lister.openWal(repository)])
   if (!wal) throw errors.notFound(`${repository} has no base backup of ${source}`, { object: source })
   const manifests = await mapConcurrently(

@@ -44,6 +44,8 @@ export interface PointCriteria {
   recoveryPoint?: string
   /** The target of a point-in-time recovery. It selects the base backup, and the other criteria are ignored. */
   target?: PitrTarget
+  /** With `target`: the IDs of the base backups that may be used. By default, all. */
+  among?: readonly string[]
   /** Selects among the recovery points at or before this time (ISO 8601). */
   notAfter?: string
   /**
@@ -93,7 +95,7 @@ export async function chooseRecoveryPoint(
   const { recoveryPoint = 'latest', target, replaysWal, notAfter } = criteria
   const isNamed = !isPointAlias(recoveryPoint)
   const lister = createPointLister(repositories, isNamed ? NAMED_EVIDENCE_SECONDS : undefined)
-  if (target) return chooseBaseBackup(lister, target)
+  if (target) return chooseBaseBackup(lister, target, criteria.among)
 
   const chosen = await searchRepositories(lister, {
     rank: (name) =>

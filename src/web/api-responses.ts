@@ -65,6 +65,14 @@ const sourceStatus = z.object({
     .optional()
     .describe('the same from the default recovery point of a restore, verified or not'),
   restoreSeconds: z.number().optional().describe('the duration of the last test restore'),
+  history: z
+    .object({
+      walSource: text.optional().describe('the source that has the WAL of this database'),
+      windows: z.array(z.object({ from: isoTime, to: isoTime, timeline: z.number(), endReason: text })),
+      replayed: z.array(z.object({ from: isoTime, to: isoTime })).describe('any other WAL is only stored'),
+    })
+    .optional()
+    .describe('the periods in which every moment can be recovered'),
   rpoSeconds: z.number().optional(),
   rtoSeconds: z.number().optional(),
   next: text.optional().describe('when the next backup is due'),

@@ -1,5 +1,7 @@
 /** An installation of `init --continuous`, on a server that has a backup role and segments of 1 MB. */
+import { once } from 'node:events'
 import { readFile, rm, writeFile } from 'node:fs/promises'
+import { createServer, request } from 'node:http'
 import { join } from 'node:path'
 import { parse, stringify } from 'yaml'
 import { freePort } from '../../scripts/toolbox/ports.ts'
@@ -119,4 +121,31 @@ export async function startBucket(cleanup: Cleanup, { isLocked }: { isLocked: bo
   const { endpoint, accessKeyId, secretAccessKey } = server
   const location = { type: 's3', bucket: 'backups', region: 'us-east-1', endpoint, accessKeyId, secretAccessKey }
   return { ...bucket, settings: { ...location, id: await initRepository(repositorySchema.parse(location)) } }
+}
+
+/**
+ * Starts a proxy for an S3 server. After `setReadOnly(true)`, it refuses every write. It is a stand-in for a key that
+ * may only read.
+ */
+export async function startReadOnlySwitch(cleanup: Cleanup, endpoint: string) {
+  let isReadOnly = false
+  const { hostname, port } = new URL(endpoint)
+  const server = createServer((incoming, reply) => {
+    const { method = '', url: path, headers } = incoming
+    if (isReadOnly && !['GET', 'HEAD'].includes(method))
+      return void incoming
+        .resume()
+        .on('end', () => reply.writeHead(403).end('<Error><Code>AccessDenied</Code><Message>Denied</Message></Error>'))
+    const forwarded = request({ hostname, port, method, path, headers }, (answer) =>
+      answer.pipe(reply.writeHead(answer.statusCode ?? 502, answer.headers)),
+    )
+    incoming.pipe(forwarded.on('error', () => reply.destroy()))
+  })
+  const ownPort = await freePort()
+  await once(server.listen(ownPort, '127.0.0.1'), 'listening')
+  cleanup.add(async () => void server.close().closeAllConnections())
+  const setReadOnly = (value: boolean) => {
+    isReadOnly = value
+  }
+  return { endpoint: `http://127.0.0.1:${ownPort}`, setReadOnly }
 }

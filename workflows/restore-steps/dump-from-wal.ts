@@ -1,76 +1,173 @@
-/** The step of a restore that turns a time into a dump, if the WAL of the source's server is archived. */
-import { isCancellation, workflowInfo } from '@temporalio/workflow'
-import { formatTimeSpan } from '../../src/core/format.ts'
-import { cleanupWorker, control, controlCleanup, findRepositoryWorker } from '../lib/activity-options.ts'
+/** The step of a restore that recovers a database from the WAL of its server, and turns it into a dump. */
+import { CancellationScope, isCancellation, workflowInfo } from '@temporalio/workflow'
+import {
+  clusterChangeMessage,
+  describeDefaultReplay,
+  describeNewerWal,
+  describeReplayOutcome,
+  formatChoiceCommand,
+  type ReplayPlan,
+} from '../../src/contract/wal-recovery.ts'
+import { cleanupWorker, control, controlCleanup, dataWorker, findRepositoryWorker } from '../lib/activity-options.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from '../lib/failure.ts'
+import type { Run } from '../lib/run-state.ts'
 import { withLocks } from '../lib/with-locks.ts'
+import { safetyBackupError } from './protect-source.ts'
 import type { RestoreJob } from './request.ts'
 
+/** A dump that this run has recovered from WAL. */
+export interface RecoveredDump {
+  id: string
+  repository?: string
+  /** Set if the dump is in a temporary repository: the worker that has it, and the name of its directory. */
+  temporary?: { host: string | undefined; instance: string }
+  endsAtDrop?: boolean
+}
+
+/** The moment to recover. `isLastCommit` is true if the request names no time. */
+interface Moment {
+  time: string
+  isLastCommit: boolean
+  isDropped?: boolean
+  switchWal?: boolean
+}
+
+/** A restore in place selects its recovery point twice, for the preview and under its locks, but replays once. */
+const recoveredDumps = new WeakMap<Run, RecoveredDump>()
+
 /**
- * Returns the ID of a new recovery point that has the database as it was at the requested time. Returns undefined if
- * the request asks for a stored backup, or if the WAL does not cover the time.
+ * Returns a dump of the database at the requested time or, if the database is gone, at its last commit. Returns
+ * undefined if a stored backup is to be restored.
+ *
+ * @throws TARGET_AMBIGUOUS if the request names no moment, and the database exists in a new cluster.
  */
-export async function dumpFromWal(job: RestoreJob): Promise<string | undefined> {
-  const { run, request, clusterSource: cluster } = job
-  const { source, notAfter: time, recoveryPoint, repository, asOf } = request
-  if (!cluster || !time || recoveryPoint !== 'latest' || repository || asOf) return undefined
+export async function dumpFromWal(job: RestoreJob): Promise<RecoveredDump | undefined> {
+  const { run, request, walSource } = job
+  const { source, notAfter: time, recoveryPoint, switchWal } = request
+  const known = recoveredDumps.get(run)
+  if (known || recoveryPoint !== 'latest') return known
+  if (time && job.mayHaveUnlinkedWal) run.addWarnings(await control.checkWalLink({ source }))
+  if (!walSource) return undefined
+
+  const now = new Date().toISOString()
+  const requested = time ?? (request.isLastCommit ? now : undefined)
+  const moment = requested ? { time: requested, isLastCommit: !time, switchWal } : await chooseDefault(job, now)
+  if (!moment) return undefined
 
   // The lock keeps retention from pruning the base backup and its WAL.
   const lock = { operation: 'restore', wait: true, description: `recovery of ${source}` } as const
-  const recover = () => run.withRollback(() => recoverAndPublish(job, cluster, time))
-  return withLocks(run, { ...lock, resources: [`points/${cluster}`] }, recover).catch((error: unknown) => {
-    if (isCancellation(error)) throw error
-    const { code, reason, next = 'fix that, and restore again' } = rootFailure(error)
-    const message = `Cannot recover ${source} from the WAL of ${cluster}: ${reason}`
+  const dump = await withLocks(run, { ...lock, resources: [`points/${walSource}`] }, () =>
+    recoverMoment(job, walSource, moment),
+  ).catch((error: unknown) => {
+    const { code, reason, next = 'fix that, and restore again', details } = rootFailure(error)
+    if (isCancellation(error) || code === 'PREEMPTED' || 'isSafetyBackup' in details) throw error
+    const message = `Cannot recover ${source} from the WAL of ${walSource}: ${reason}`
+    if (!requested) return void run.warn('wal-missing', `${message}. A dump is restored, which lacks the later writes`)
     throw workflowFailure(toErrorCode(code, 'PROCESS_FAILED'), message, {
       next: `${next}. Or replace --time with the ID of an earlier dump: holdfast point list ${source}`,
     })
   })
+  if (dump) recoveredDumps.set(run, dump)
+  return dump
 }
 
-async function recoverAndPublish(job: RestoreJob, cluster: string, time: string) {
+/** Runs a restore, and then removes the temporary repository of its recovered dump, if it has one. */
+export async function withRecoveredDump<T>(run: Run, source: string, restore: () => Promise<T>): Promise<T> {
+  try {
+    return await restore()
+  } finally {
+    const { host, instance } = recoveredDumps.get(run)?.temporary ?? {}
+    if (instance)
+      await CancellationScope.nonCancellable(() =>
+        cleanupWorker(host, { scheduleToCloseTimeout: '1m' }).discardInstance({ source, instance }),
+      ).catch(tolerate(({ message }) => run.warn('leftover', `${instance} was not removed from ${host}: ${message}`)))
+  }
+}
+
+/** Returns the last commit as the moment if the database is gone. Otherwise notes how much newer the WAL is. */
+async function chooseDefault({ run, request, host }: RestoreJob, now: string): Promise<Moment | undefined> {
+  const { source, repository, where, revert } = request
+  const route = await dataWorker(host, 'restore').chooseDefaultRoute({ source, repository })
+  const format = (choice: Parameters<typeof formatChoiceCommand>[1]) => formatChoiceCommand(request, choice)
+  if (route.kind === 'ambiguous') {
+    const { message, next } = clusterChangeMessage(source, route.change, format)
+    throw workflowFailure('TARGET_AMBIGUOUS', message, { object: source, next })
+  }
+  if (route.kind === 'dump') {
+    const { newerWal } = route
+    const note = newerWal && describeNewerWal(newerWal, format({ time: newerWal.lastCommit }))
+    if (note && !run.notes.includes(note)) run.notes.push(note)
+    return undefined
+  }
+
+  // The last commit has the mistake that such a request searches the dumps for.
+  if (where || revert) return undefined
+  run.notes.push(describeDefaultReplay(source, route.cause))
+  const isDropped = route.cause === 'dropped'
+  return { time: now, isLastCommit: true, isDropped, switchWal: isDropped && route.live === 'missing' }
+}
+
+async function recoverMoment(job: RestoreJob, walSource: string, moment: Moment): Promise<RecoveredDump | undefined> {
   const { run, request } = job
-  const { source, timeline, switchWal } = request
-  const { host, worker } = await findRepositoryWorker(cluster, 'restore')
-  const { replay, dumpId, note, warnings } = await worker.planDumpFromWal({
+  const { source, timeline, repository } = request
+  const { time, isDropped, switchWal, isLastCommit } = moment
+  const { host: walHost, worker } = await findRepositoryWorker(walSource, 'restore')
+  const { replay, warnings } = await worker.planDumpFromWal({
     source,
-    cluster,
     time,
     timeline,
+    repository,
+    isDropped,
     switchWal,
   })
   run.addWarnings(warnings)
-  if (note) run.notes.push(note)
-  const point = replay && (await reservePoint(job))
-  if (!point) return undefined
+  if (!replay) return undefined
 
+  // A temporary repository must be on the worker that loads the dump.
+  const point = await reservePoint(job, replay)
+  const host = walHost ?? (point ? undefined : job.host)
+  if (!point && (job.host ?? host) !== host)
+    throw workflowFailure('STORE_DENIED', `no repository can carry the database from ${host} to ${job.host}`, {
+      next: `restore it on ${host} with --offline`,
+    })
+
+  // A data worker removes the instances of a failed run by itself.
   const { workflowId, runId } = workflowInfo()
   const instance = `pitr-${runId.slice(-12)}w`
-  run.onRollback('discard', () => controlCleanup.discard(point))
-  // A data worker removes the instance of a failed run by itself.
-  if (host) run.onRollback('discardInstance', () => cleanupWorker(host).discardInstance({ source: cluster, instance }))
-  const dump = () => worker.dumpFromWal({ ...replay, ...point, time, instance, dumpId }, time)
-  const { dataTime, ...staged } = await run.step('dumpFromWal', dump)
+  const discard = (name: string, of: string) => () =>
+    cleanupWorker(host).discardInstance({ source: of, instance: name })
+  if (point) run.onRollback('discard', () => controlCleanup.discard(point))
+  if (host) run.onRollback('discardInstance', discard(instance, walSource))
+  if (host && !point) run.onRollback('discardInstance', discard(`${instance}d`, source))
+  const dump = () =>
+    dataWorker(host, 'restore').dumpFromWal({ source, replay, point, instance, fillsUnlogged: isLastCommit }, time)
+  const { staged, id, endsAtDrop, ...dumped } = await run.step('dumpFromWal', dump)
 
-  const description = `recovered from the WAL of ${cluster}`
-  await control.publish({ ...staged, ...point, kind: 'recovered', tags: [], description, workflowId, runId })
-  if (Date.parse(dataTime) < Date.parse(time))
-    run.warn(
-      'wal-missing',
-      `The WAL of ${cluster} leads only to ${dataTime}. Any writes of the following ${formatTimeSpan(dataTime, time)} are missing`,
-    )
-  return point.id
+  const description = `recovered from the WAL of ${walSource}`
+  if (point && staged)
+    await control.publish({ ...staged, ...point, kind: 'recovered', tags: [], description, workflowId, runId })
+  const described = describeReplayOutcome(replay, { ...dumped, endsAtDrop }, isLastCommit)
+  run.notes.push(described.note)
+  run.addWarnings(described.warnings)
+  const temporary = point ? undefined : { host: host ?? dumped.host, instance: `${instance}d` }
+  return { id, repository: dumped.repository, temporary, endsAtDrop }
 }
 
-/** Reserves the dump's ID in the first repository that accepts writes. Returns undefined, with a warning, if none does. */
-async function reservePoint({ run, request: { source }, repositories = [] }: RestoreJob) {
-  const reasons: string[] = []
+/** Reserves the dump's ID in the first repository that accepts writes. Returns undefined if none does. */
+async function reservePoint({ request, repositories = [] }: RestoreJob, { isDropped }: ReplayPlan) {
+  const { source, asOf, safetyBackup, destination } = request
+  if (asOf) return undefined
+
+  const failures: { code: string; reason: string }[] = []
   for (const repository of [undefined, ...repositories.slice(1)]) {
     const reserved = await control
       .reserveId({ source, repository, kind: 'recovered', at: new Date().toISOString() })
-      .catch(tolerate(({ reason }) => void reasons.push(reason)))
+      .catch(tolerate((failure) => void failures.push(failure)))
     if (reserved) return { source, repository, id: reserved.id }
   }
-  run.warn('wal-missing', `The WAL is not used, because no repository can store the recovered database: ${reasons[0]}`)
+
+  // The safety backup would fail too, but only after the replay, and while the applications are stopped.
+  if (failures[0] && safetyBackup && destination.kind === 'in-place' && !isDropped)
+    throw safetyBackupError(request, 'latest', failures[0])
   return undefined
 }

@@ -1,5 +1,6 @@
 /** Runs the restore sequence in a workflow: under the locks of the source, with activities as its steps. */
 import { isLiveDestination, type RestoreSteps, runRestoreSequence } from '../../src/contract/restore-sequence.ts'
+import { isTemporaryRepository } from '../../src/contract/wal-recovery.ts'
 import { prepareStandbyForRestore } from '../failover-steps/standby-during-restore.ts'
 import { withLocksAndRetrieval } from '../lib/await-retrieval.ts'
 import { measureRestore, measureRestoreLoss } from '../lib/measure-restore.ts'
@@ -9,7 +10,7 @@ import type { Run } from '../lib/run-state.ts'
 import { deferPreemption, withLocks } from '../lib/with-locks.ts'
 import { holdApplications, safetyBackupError, takeSafetyBackup } from './protect-source.ts'
 import { replacesSourceData, resolveRestoreJob, type RestoreJob, type RestoreRequest } from './request.ts'
-import { checkRequest, checkStoredObjects, type RestorePoint, selectPoint } from './select-and-check.ts'
+import { checkRequest, checkStoredObjects, getLastingName, type RestorePoint, selectPoint } from './select-and-check.ts'
 import {
   commitData,
   getCleanupActivity,
@@ -66,14 +67,17 @@ async function runSteps(job: RestoreJob) {
     // The selection of a base backup has checked the request already.
     check: request.replay ? undefined : async (point) => checkStoredObjects(job, await checkRequest(job, point)),
 
-    async protectSource({ id, dependents, isMissing }) {
+    async protectSource(point) {
+      const { id, dependents, isMissing } = point
       if (group !== undefined) standby = await prepareStandbyForRestore(run, group, host)
       // Applications stop before the safety backup, so that it contains their last writes.
       restartApplications = await holdApplications(run, dependents?.applications ?? [], group ?? source)
       if (patroniHosts) patroni = await preparePatroniForRestore(job, patroniHosts)
       const backup = { source, description: `before the restore of ${id} by ${request.requestedBy}` }
       if (request.safetyBackup && !isMissing)
-        safetyBackup = await takeSafetyBackup(run, backup, (cause) => safetyBackupError(request, id, cause))
+        safetyBackup = await takeSafetyBackup(run, backup, (cause) =>
+          safetyBackupError(request, getLastingName(point), cause),
+        )
     },
 
     stage: (point) => stageData(job, point, area),
@@ -110,7 +114,7 @@ async function runSteps(job: RestoreJob) {
 
     // The run executes the rollback actions if it fails, also after a cancellation.
     withRollback: (undo, body) =>
-      withWorkerFallback(run, host, (placement) => {
+      withWorkerFallback(run, job.host, (placement) => {
         area = placement
         run.onRollback(getCleanupActivity(job), undo)
         return body()
@@ -120,6 +124,7 @@ async function runSteps(job: RestoreJob) {
 
   // The host matters only to the user of a new instance.
   const { replacedAt, ...result } = { ...staged.report, ...committed }
+  if (isTemporaryRepository(result.repository)) result.repository = undefined
   const report = { ...result, safetyBackup, ...(isLiveDestination(destination) && { host: undefined }) }
 
   // The source accepts writes until the commit, and the restore discards those too.
@@ -127,11 +132,15 @@ async function runSteps(job: RestoreJob) {
     replacesSourceData(request) && !point.isMissing && replacedAt
       ? { at: replacedAt, event: 'the replacement of the old data' }
       : undefined
+  const loss =
+    point.endsAtDrop && !end
+      ? { seconds: 0, basis: 'the restored state has every commit before the drop' }
+      : measureRestoreLoss(run, report.dataTime, end)
   return {
     point,
     report: {
       ...report,
-      measurement: measureRestore(run, job.objectives, measureRestoreLoss(run, report.dataTime, end)),
+      measurement: measureRestore(run, job.objectives, loss),
     },
   }
 }

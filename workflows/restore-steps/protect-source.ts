@@ -3,7 +3,6 @@
  */
 import { workflowInfo } from '@temporalio/workflow'
 import type { FollowUp } from '../../src/contract/application-holds.ts'
-import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import type { SourceDependents } from '../../activities/restore/applications.ts'
 import { attributeWarnings } from '../../src/core/warnings.ts'
@@ -12,7 +11,7 @@ import { createApplicationHold } from '../lib/application-holds.ts'
 import { runChild } from '../lib/define-workflow.ts'
 import { toErrorCode, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { Run } from '../lib/run-state.ts'
-import type { RestoreRequest } from './request.ts'
+import { formatRequestCommand, type RestoreRequest } from './request.ts'
 
 /**
  * Keeps other runs from starting the applications. A rollback releases them.
@@ -116,9 +115,10 @@ export function safetyBackupError(
   cause: { code: string; reason: string; next?: string },
 ): Error {
   const message = `Cannot restore ${request.source} in place, and nothing was replaced: the safety backup cannot be taken: ${cause.reason}`
-  const command = formatRestoreCommand({ ...request, recoveryPoint: id, safetyBackup: false, confirm: undefined })
+  const command = formatRequestCommand({ ...request, safetyBackup: false, confirm: undefined }, id)
   return workflowFailure(toErrorCode(cause.code, 'PROCESS_FAILED'), message, {
     object: request.source,
+    details: { isSafetyBackup: true },
     next: `${cause.next ?? 'fix that, then start the restore again'}. To restore without a backup of the live data: ${command}`,
   })
 }

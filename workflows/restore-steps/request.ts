@@ -2,7 +2,12 @@
 import type { ResolvedSource } from '../../activities/backup/backup.ts'
 import type { ReplayRequest } from '../../activities/restore/new-instance.ts'
 import type { ItemsAtRisk } from '../../src/contract/decisions.ts'
-import { type RestoreInput, selectsBaseBackup, toDriverOptions } from '../../src/contract/restore-request.ts'
+import {
+  formatRestoreCommand,
+  type RestoreInput,
+  selectsBaseBackup,
+  toDriverOptions,
+} from '../../src/contract/restore-request.ts'
 import type { RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import { control } from '../lib/activity-options.ts'
 import type { Run } from '../lib/run-state.ts'
@@ -14,6 +19,8 @@ export interface RestoreRequest extends RestoreInput {
   replay?: ReplayRequest
   /** The requested time (ISO 8601), if it only selects the backup. */
   notAfter?: string
+  /** True if the request asks for the end of the WAL of a database. */
+  isLastCommit?: boolean
   /** The requested timeline, for a dump that is recovered from WAL. */
   timeline?: number
   /** Set if a person has confirmed a preview. `atRisk` has the items that it showed. */
@@ -39,12 +46,22 @@ export async function resolveRestoreJob(run: Run, request: RestoreRequest): Prom
 }
 
 /** Decides what the target of a request means. Without WAL, a time selects the last backup before it. */
-function applyTarget(request: RestoreRequest, { lacksReplay }: ResolvedSource): RestoreRequest {
+function applyTarget(request: RestoreRequest, { lacksReplay, walSource }: ResolvedSource): RestoreRequest {
   const { target, ...rest } = request
   if (lacksReplay && target?.time !== undefined)
     return { ...rest, notAfter: target.time, timeline: target.timeline, replay: undefined }
+  if (walSource && target?.endOfLog && request.recoveryPoint === 'latest')
+    return { ...rest, isLastCommit: true, timeline: target.timeline, replay: undefined }
   // A point-in-time recovery restores all tables, and passes its target in `replay`.
   return request.replay ? { ...rest, tables: undefined } : request
+}
+
+/** Formats the command that repeats a request. `latest` also repeats its time, which an ID makes unnecessary. */
+export function formatRequestCommand(request: RestoreRequest, recoveryPoint: string): string {
+  const { notAfter: time, isLastCommit, timeline } = request
+  const moment = time === undefined ? isLastCommit && { endOfLog: true as const } : { time }
+  const target = recoveryPoint === 'latest' && moment ? { ...moment, timeline } : request.target
+  return formatRestoreCommand({ ...request, recoveryPoint, target })
 }
 
 /** Returns the request for a restore to a new instance. */

@@ -7,10 +7,9 @@ import { requireReadable } from '../lib/await-retrieval.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import { type PointLocation, resolvePoint, withReplicaFallback } from '../lib/retry-on-replica.ts'
 import { safetyBackupError } from './protect-source.ts'
-import { type RestoreJob, toActivityInput } from './request.ts'
+import { formatRequestCommand, type RestoreJob, type RestoreRequest, toActivityInput } from './request.ts'
 import { dumpFromWal } from './dump-from-wal.ts'
-import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
-import { omittedNames } from '../../src/core/points/omissions.ts'
+import { findUnacceptedLoss, isTemporaryRepository } from '../../src/contract/wal-recovery.ts'
 
 /** The recovery point of a restore, with the results of its selection and checks. */
 export interface RestorePoint extends PointLocation, RestorePreconditions {
@@ -18,7 +17,13 @@ export interface RestorePoint extends PointLocation, RestorePreconditions {
   timeline?: number
   /** True if the live server archived its current WAL segment for a point-in-time recovery. */
   walSwitched?: boolean
+  /** True for a dump that has every commit before its database was dropped. */
+  endsAtDrop?: boolean
 }
+
+/** Returns the name by which a later command can ask for a recovery point. A temporary one must be recovered again. */
+export const getLastingName = ({ id, repository }: PointLocation): string =>
+  isTemporaryRepository(repository) ? 'latest' : id
 
 /** Selects the requested recovery point or, for a point-in-time recovery, the base backup that leads to the target. */
 export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
@@ -33,6 +38,15 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
     notAfter,
     tables,
   } = request
+
+  // The later steps must run on the worker that has a temporary dump.
+  const recovered = replay ? undefined : await dumpFromWal(job)
+  if (recovered) {
+    const { temporary, ...point } = recovered
+    job.host = temporary?.host ?? host
+    return { ...point, source, isFixed: true }
+  }
+
   const selection = replay
     ? dataWorker(host, 'restore').planRecovery(
         { source, repository, target: replay.target, switchWal },
@@ -40,7 +54,7 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
       )
     : resolvePoint(job, {
         source,
-        recoveryPoint: (job.clusterSource && (await dumpFromWal(job))) ?? recoveryPoint,
+        recoveryPoint,
         usable: true,
         repository,
         replaysWal: endOfLog ?? time !== undefined,
@@ -89,7 +103,7 @@ export async function checkRequest({ run, request, host }: RestoreJob, point: Re
       id,
     ),
   )
-  requireAcceptedLoss(request, id, result)
+  requireAcceptedLoss(request, point, result)
   run.setStep('checkRequest', 'done', id)
 
   // A preview has shown the limits already.
@@ -99,19 +113,12 @@ export async function checkRequest({ run, request, host }: RestoreJob, point: Re
 }
 
 /** Throws NOT_READY if a restore would empty unlogged tables that neither a confirmed preview nor the request names. */
-function requireAcceptedLoss(request: RestoreJob['request'], id: string, { emptied }: RestorePreconditions): void {
-  const { confirmedPreview, acceptDifferences = [] } = request
-  const unaccepted = emptied?.names.filter((name) => !acceptDifferences.includes(name)) ?? []
-  if (!emptied || confirmedPreview || unaccepted.length === 0) return
-  const accepting = { ...request, recoveryPoint: id, acceptDifferences: [...acceptDifferences, ...unaccepted] }
-  throw workflowFailure(
-    'NOT_READY',
-    `Nothing was replaced: the restore would empty ${omittedNames(emptied)}, because ${emptied.reason}`,
-    {
-      object: id,
-      next: [`to accept that: ${formatRestoreCommand(accepting)}`, emptied.next ?? []].flat().join('\n'),
-    },
+function requireAcceptedLoss(request: RestoreRequest, point: RestorePoint, { emptied }: RestorePreconditions): void {
+  const loss = findUnacceptedLoss(emptied, request, (acceptDifferences) =>
+    formatRequestCommand({ ...request, acceptDifferences }, getLastingName(point)),
   )
+  if (loss && !request.confirmedPreview)
+    throw workflowFailure('NOT_READY', loss.message, { object: point.id, next: loss.next })
 }
 
 /**

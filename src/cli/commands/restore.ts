@@ -292,6 +292,7 @@ async function runOfflineRestore(context: CommandContext, request: RestoreInput,
       flags.engineSetting && parseNameValuePairs(flags.engineSetting, '--engine-setting', 'repo1-path=/mnt/backups'),
     hasConfig: await isAccessiblePath(context.options.config),
     withServices: (use) => withServices(context, use),
+    openServices: async (config) => context.wiring.openServices(config),
     onLimit: (limit) => output.note(`note: ${limit}`),
     onProgress: (progress) => output.progress(output.live ? formatProgress(progress) : progress.phase),
   }

@@ -16,6 +16,7 @@ import { formatConfirmCommand } from '../../temporal/runs/format-decision.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   formatGroupAlarms,
+  formatHistories,
   formatReplicas,
   formatProjection,
   formatRepositoryUsage,
@@ -106,6 +107,7 @@ export function showStatus(
     ...formatGroupAlarms(overview),
     ...formatSourceTable(overview.sources, Date.parse(overview.at)),
     formatRetiredSources(overview.retiredSources),
+    ...formatHistories(overview.sources),
     ...sources.flatMap(formatObjectives),
     ...sources.flatMap(formatReplicas),
     ...overview.sources.flatMap(formatWarmStandby),

@@ -75,6 +75,10 @@ export const ARCHIVES_YAML = `archives:
 
 `
 
+/** The line that links the sources of the dumps to the WAL. */
+export const WAL_SOURCE_YAML = `    walSource: ${CLUSTER_SOURCE}      # has the WAL of this server, for recovery to any moment
+`
+
 /** Renders the entry of `sources`. */
 export const renderClusterSource = (connection: string): string => `
   ${CLUSTER_SOURCE}:                  # all databases, also excluded ones, for recovery to any moment: docs/streaming.md

@@ -21,7 +21,13 @@ import { formatRepositoryLocation } from '../../repository/stores/registry.ts'
 import type { DiscoveredDatabase, DiscoveredServer } from '../../monitoring/doctor/find-server-and-databases.ts'
 import { initNewLocation, type NewLocation, parseNewLocation, storeCredentials } from '../../repository/new-location.ts'
 import { initRepository, openStore } from '../../repository/stores/open.ts'
-import { ARCHIVES_YAML, CLUSTER_SOURCE, renderClusterSource, selectAdminDatabase } from './continuous.ts'
+import {
+  ARCHIVES_YAML,
+  CLUSTER_SOURCE,
+  renderClusterSource,
+  selectAdminDatabase,
+  WAL_SOURCE_YAML,
+} from './continuous.ts'
 
 type InitPaths = Awaited<ReturnType<typeof planInitPaths>>
 
@@ -100,11 +106,11 @@ export async function createInstallation(
   const settings = Object.entries(await storeCredentials(location, keys, 'hot'))
     .map(([key, value]) => `    ${key}: ${key === 'type' ? value : JSON.stringify(value)}`)
     .join('\n')
-  const policy = isFrequent ? FREQUENT_POLICY : DAILY_POLICY
+  const archives = server && options.isContinuous ? ARCHIVES_YAML : ''
+  const policy = (archives && WAL_SOURCE_YAML) + (isFrequent ? FREQUENT_POLICY : DAILY_POLICY)
   let sources = server
     ? renderSourcesYaml(server, isOneByOne ? databases : undefined, { ...files, connectionFile }, policy)
     : renderSourceEntry('orders', EXAMPLE_CONNECTION, policy)
-  const archives = server && options.isContinuous ? ARCHIVES_YAML : ''
   if (server && archives) {
     const connection = formatBackupLogin(server, { ...files, connectionFile })
     sources += renderClusterSource(appendDatabase(connection, selectAdminDatabase(server)))

@@ -26,6 +26,9 @@ import { loadInventories } from './load-inventories.ts'
 const LIST_TIMEOUT_MS = 20_000
 const COPY_WAIT_MS = 5_000
 
+/** The last answer of each server to this process, by address. A drop came after the time of that request. */
+const lastListings = new Map<string, { askedAt: string; existing: string[] }>()
+
 /**
  * The services of a configuration whose `sources` are those of `listWrittenSources`, so that a server source has a
  * connection too.
@@ -131,6 +134,7 @@ async function planInventory(
   const connection = await services.liveConnection(name)
   if (inventory && isResting(connection)) return known
   const fallbacks = known.flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
+  const askedAt = new Date().toISOString()
   const listing = await listDatabases(connection, { fallbacks, signal: AbortSignal.timeout(LIST_TIMEOUT_MS) })
   const databases = [
     ...new Set([
@@ -158,10 +162,13 @@ async function planInventory(
   )
 
   const entries = new Map(known.map((entry) => [entry.database, entry]))
+  const previous = lastListings.get(formatAddress(connection))
+  lastListings.set(formatAddress(connection), { askedAt, existing: listing.existing })
   return databases.map((database) => {
+    const lastSeen = previous?.existing.includes(database) && { lastSeenAt: previous.askedAt }
     const source = names.get(database) ?? (assigned.get(database) as string)
     return isMissing(settings, listing, database)
-      ? { droppedAt: new Date().toISOString(), ...entries.get(database), database, source }
+      ? { droppedAt: new Date().toISOString(), ...lastSeen, ...entries.get(database), database, source }
       : { database, source }
   })
 }

@@ -45,7 +45,10 @@ export const isExcluded = ({ allDatabases }: LogicalSourceConfig, database: stri
 
 /** Returns the settings of the source of one database. */
 export function buildDatabaseSource(server: LogicalSourceConfig, database: string): LogicalSourceConfig {
-  const { allDatabases: _, ...settings } = { ...server, ...getDatabaseOverrides(server, database) }
+  const overrides = getDatabaseOverrides(server, database)
+  const { allDatabases: _, ...settings } = { ...server, ...overrides }
+  // A database with its own connection may be on another server.
+  if (overrides.connection !== undefined && overrides.walSource === undefined) delete settings.walSource
   return { ...settings, connection: appendDatabase(settings.connection, database) }
 }
 

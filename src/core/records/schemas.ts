@@ -346,6 +346,12 @@ export const manifestSchema = defineRecord('manifest', {
     /** A timeline in the WAL archive whose history does not include this backup. */
     rival: timelineSightingSchema.optional(),
     restorePoint: z.string().optional(),
+    /** The valid databases at the end of a PostgreSQL backup: all of the cluster, or the one of a dump. */
+    databaseOids: z.array(z.object({ name: z.string(), oid: z.number().int() })).optional(),
+    /** For a dump: the source that had the WAL of its server. */
+    walSource: z.string().optional(),
+    /** Set for a dump of the kind `recovered` that has every commit before its database was dropped. */
+    endsAtDrop: z.literal(true).optional(),
     snapshot: z.string().optional(),
     pages: pageReportSchema.optional(),
     counters: rowCountersSchema.optional(),
@@ -513,6 +519,7 @@ export interface PointSummary
   pages?: Pick<PageReport, 'skippedPages' | 'isOutdated' | 'violation'>
   /** As in the manifest's `consistency`. */
   position?: TimelinePosition
+  databases?: Manifest['consistency']['databaseOids']
   /** The other timelines that the records of this recovery point name. */
   sightings?: TimelineSighting[]
   /** Set by `markForks`. Not cached with the rest of the summary, because it depends on other recovery points. */

@@ -22,7 +22,12 @@ import {
 import { EXTENSIONS } from '../../postgres/extensions.ts'
 import { isBehindPooler } from '../../postgres/connection/poolers.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
-import { type RecordedSettings, readServerSettings, storeSettings } from '../../postgres/server/server-settings.ts'
+import {
+  type RecordedSettings,
+  readRecordedSettings,
+  readServerSettings,
+  storeSettings,
+} from '../../postgres/server/server-settings.ts'
 import { translateLockTimeout, withReaders } from '../../postgres/backup/snapshot-readers.ts'
 import { readStandbyDataTime } from '../../postgres/replication/standby-lag.ts'
 import { runAllOrStop } from '../../util/concurrency/parallel.ts'
@@ -283,6 +288,7 @@ async function backUpSnapshot(
         counters: counters && selectRowCounters(counters, Object.keys(stats.tables)),
         preloads: preloads?.filter((name) => !skippedExtensions.includes(name)),
         ...toHistoryFields(info, position, lsn),
+        walSource: config.walSource,
       },
     }
   })
@@ -291,11 +297,14 @@ async function backUpSnapshot(
 /** Reads the facts about the server that a backup records, and that do not depend on its snapshot. */
 async function readServerState(
   monitor: Client,
-  { connection, config }: BackupJob<LogicalSourceConfig>,
+  { connection, config, request: { original } }: BackupJob<LogicalSourceConfig>,
   signal: AbortSignal,
 ) {
   const info = await readDatabaseInfo(monitor)
-  const settings = await readServerSettings(monitor, config.verify.checks, { withDatabase: true })
+  const settings = await readServerSettings(monitor, config.verify.checks, {
+    withDatabase: true,
+    original: original && (await readRecordedSettings(original)),
+  })
   const position = await readTimelinePosition(monitor, connection, signal)
   const standby = info.replica ? await readStandbyDataTime(monitor, signal) : undefined
   return { info, settings, position, standby, counters: await readRowCounters(monitor) }

@@ -171,6 +171,9 @@ const logicalFields = {
       "whether a delta reads only the pages that have changed. By default it does, except in other roles' tables if the login is a superuser",
     ),
   compressionLevel: z.number().int().min(1).max(19).default(3).describe('zstd compression level'),
+  walSource: name
+    .optional()
+    .describe('the postgres-physical source that has the WAL of this database. Restores can then go to any moment'),
   warmStandby: warmStandbySchema
     .optional()
     .describe('keeps a database on another server equal to the newest backup, ready to be promoted'),
@@ -226,6 +229,7 @@ function checkParts(source: LogicalSettings, refuse: (key: string, message: stri
     refuse('parts', 'add "database": no other part can be restored without it')
   if (source.events) {
     if (source.warmStandby) refuse('warmStandby', 'remove it: an event store cannot have a warm standby')
+    if (source.walSource) refuse('walSource', 'remove it: an event store is restored to a moment by its events')
     for (const key of ['schemas', 'tables', 'excludeTables'] as const)
       if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
     return
@@ -282,4 +286,5 @@ export const logical = describeDriver(logicalSource, 'dump', (source) => ({
   ...getPostgresTraits(source),
   canRevertColumns: true,
   canUseServerWal: source.events === undefined,
+  walSource: source.walSource,
 }))

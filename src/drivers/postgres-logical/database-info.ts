@@ -37,6 +37,7 @@ export interface RecordedDatabase {
 
 /** The properties of a live database, its server and the session's role. */
 export interface DatabaseInfo extends RecordedDatabase {
+  oid: number
   /** Version of the collation library. A different version may sort text differently and so invalidate indexes. */
   collationVersion: string | null
   superuser: boolean
@@ -52,7 +53,7 @@ export interface DatabaseInfo extends RecordedDatabase {
 export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
   return queryRow(
     on,
-    `select d.datname as name, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
+    `select d.datname as name, d.oid::float8 as oid, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
        coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') as provider, coalesce(to_jsonb(d) ->> 'daticulocale', to_jsonb(d) ->> 'datlocale') as "icuLocale", to_jsonb(d) ->> 'daticurules' as "icuRules",
        to_jsonb(d) ->> 'datcollversion' as "collationVersion", pg_database_size(d.oid)::float8 as bytes,
        (select substr(setting, length('search_path=') + 1) from pg_db_role_setting, unnest(setconfig) setting
@@ -72,11 +73,12 @@ export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
  * Returns the manifest fields that locate a dump in the history of its server. `lsn` is the position of the snapshot.
  */
 export const toHistoryFields = (
-  { systemId, timeline }: DatabaseInfo,
+  { systemId, timeline, name, oid }: DatabaseInfo,
   position: TimelinePosition | undefined,
   lsn: string,
 ) => ({
   systemId: systemId ?? undefined,
+  databaseOids: [{ name, oid }],
   timeline: position?.timeline ?? timeline ?? undefined,
   position: position && !position.isStandby ? { ...position, lsn } : position,
 })

@@ -18,6 +18,7 @@ import type { PhysicalSourceConfig } from './config.ts'
 import type { PhysicalEngine } from './engine.ts'
 import { storeExternalConfiguration } from './external-configuration.ts'
 import { createInPlace } from './in-place.ts'
+import { listValidDatabases } from './invalid-databases.ts'
 import { pgbackrestEngine } from './pgbackrest/engine.ts'
 import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
@@ -64,13 +65,14 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       const external = await withClient(job.connection, {}, (client) =>
         storeExternalConfiguration(job, client, missingConfigFiles),
       )
+      const databaseOids = await listValidDatabases(job.connection)
       const stored = [await storeSettings(job, settings), ...external.artifacts]
       return {
         ...output,
         artifacts: [...output.artifacts, ...stored],
         storedBytes:
           output.storedBytes && stored.reduce((sum, { storedBytes }) => sum + storedBytes, output.storedBytes),
-        consistency: { ...output.consistency, ...history, preloads: settings.preloads },
+        consistency: { ...output.consistency, ...history, preloads: settings.preloads, databaseOids },
         warnings: [...output.warnings, ...warnings],
         omissions: [...(await listPhysicalOmissions(job.connection, job.signal)), ...external.omissions],
       }

@@ -36,3 +36,10 @@ export async function checkInvalidDatabases(target: Client | string, hasTarget: 
 /** Returns one warning per invalid database of a restored cluster. */
 export const listInvalidDatabaseWarnings = async (target: Client | string): Promise<Warning[]> =>
   (await checkInvalidDatabases(target, false)).map(({ actual }) => ({ id: 'source-damaged', message: actual }))
+
+/** Lists the databases of a cluster, without the invalid ones. */
+export const listValidDatabases = (connection: string): Promise<{ name: string; oid: number }[]> =>
+  queryRows(
+    connection,
+    'select d.datname::text as name, d.oid::float8 as oid from pg_database d where d.datconnlimit <> -2 order by 1',
+  )

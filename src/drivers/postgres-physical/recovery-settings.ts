@@ -13,10 +13,10 @@ import { parseControlData } from '../../postgres/programs.ts'
 import { formatSettings } from '../../postgres/server/server-settings.ts'
 
 /**
- * Where replay stops: at a restore target, or at the end of the backup (`immediate`). Convert a time with `findStopLsn`
+ * Where replay stops: at a restore target, or at the end of the backup (`immediate`). Convert a time with `findTimeStop`
  * first.
  */
-export type RecoveryStop = ReplayStopTarget | { immediate: true }
+export type RecoveryStop = (ReplayStopTarget & { isInclusive?: boolean }) | { immediate: true }
 
 /**
  * Value of `recovery_target_timeline`. PostgreSQL accepts a timeline above 1 only if its history file exists. The value
@@ -32,7 +32,8 @@ export function recoverySettings(stop: RecoveryStop, timeline: TargetTimeline): 
 function targetSettings(stop: RecoveryStop): Record<string, string> {
   if ('immediate' in stop) return { recovery_target: 'immediate' }
   // A record that starts at the LSN is already past the target, and an inclusive target would replay it.
-  if (stop.lsn !== undefined) return { recovery_target_lsn: stop.lsn, recovery_target_inclusive: 'off' }
+  if (stop.lsn !== undefined)
+    return { recovery_target_lsn: stop.lsn, recovery_target_inclusive: stop.isInclusive ? 'on' : 'off' }
   if (stop.xid !== undefined) return { recovery_target_xid: stop.xid }
   if (stop.name !== undefined) return { recovery_target_name: stop.name }
   if (stop.endOfLog) return {}

@@ -55,7 +55,7 @@ import {
   type ReplayStopPosition,
   replayFailure,
 } from './replay.ts'
-import { findStopLsn } from './time-target.ts'
+import { findTimeStop } from './time-target.ts'
 import { getNoEventTriggersSettings, handOverEventTriggers } from '../../postgres/instance/login-triggers.ts'
 
 type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig>
@@ -88,7 +88,7 @@ export const STOP_FILE = 'holdfast-stop.json'
 export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): Promise<RestoreOutput> {
   const stopAt = job.stopAt ?? toWalTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
-  const { target, stoppedAt, setup } = await restoreAndReplay(
+  const { target, stoppedAt, stoppedEarly, setup } = await restoreAndReplay(
     { ...job, stopAt },
     await engine.openBackup(job, stopAt !== undefined),
   )
@@ -110,6 +110,7 @@ export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): 
   return {
     target,
     stoppedAt,
+    stoppedEarly,
     bytes: job.manifest.sizeBytes,
     notes: notes.length > 0 ? notes : undefined,
     warnings: warnings.length > 0 ? warnings : undefined,
@@ -223,7 +224,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     binDir,
     osUser,
   }
-  if (stopAt?.time) plan.stop = { lsn: await findStopLsn(wal, stopAt.time) }
+  const timeStop = stopAt?.time ? await findTimeStop(wal, stopAt) : undefined
   await provideForkSegments(wal, dirs.dataDir)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
   const guard = await installGuard(dirs, osUser)
@@ -239,7 +240,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     dbname: database,
     sslmode: 'disable',
   })
-  const recovery = { stop: plan.stop, timeline: toTargetTimeline(plan.timeline, listing) }
+  const recovery = { stop: timeStop ?? plan.stop, timeline: toTargetTimeline(plan.timeline, listing) }
   const settings = {
     ...limits,
     ...(await getNoEventTriggersSettings(dirs.dataDir)),
@@ -269,7 +270,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     return position
   })
   const target: RestoredInstance = { kind: stopAt ? 'new-instance' : 'scratch', dir, connection, database }
-  return { target, stoppedAt, dirs, recovery, bundledWalDir, guard, setup }
+  return { target, stoppedAt, stoppedEarly: timeStop?.stoppedEarly, dirs, recovery, bundledWalDir, guard, setup }
 }
 
 /**
@@ -292,6 +293,7 @@ export function planReplay(
 ): { stop: RecoveryStop; timeline: number; needsBundledWal?: boolean } {
   const { systemId, restorePoint, lsn } = manifest.consistency
   const base = pitrBaseFromManifest(manifest)
+  if (to?.acceptsEarlierEnd && to.timeline !== undefined) return { stop: to, timeline: to.timeline }
   if (to) return { stop: to, timeline: choosePitrBase([base], to, listing, { systemId }).timeline }
   const { timeline } = base
   // A backup that is stored in the recovery point bundles all its WAL, so gaps in the archive do not affect it.

@@ -22,6 +22,7 @@ import {
   segmentNumberBefore,
   type WalArchiveListing,
 } from '../../core/wal/lsns.ts'
+import type { ReplayStopTarget, RestoreOutput } from '../../driver-kit/job.ts'
 import { giveToPostgres, makePostgresFolder } from '../../postgres/instance/isolated-instance.ts'
 import { run } from '../../util/process/run.ts'
 
@@ -50,21 +51,45 @@ interface TransactionRecord {
   time: string
 }
 
+/** Where replay stops for a target time. The record that starts at `lsn` is replayed only with `isInclusive`. */
+export interface TimeStop extends Pick<RestoreOutput, 'stoppedEarly'> {
+  lsn: string
+  isInclusive?: boolean
+}
+
 /**
- * Returns the LSN for an exclusive `recovery_target_lsn` that stops replay after the last transaction record at or
- * before `target`, or at the end of the backup if there is none. Reads only a few segments: it starts at the archiving
- * times, and then searches by bisection.
+ * Returns the position that stops replay after the last transaction record at or before the target time, or at the end
+ * of the backup if there is none. Reads only a few segments: it starts at the archiving times, and then searches by
+ * bisection. With `beforeDropOf`, it also reads the segments between that position and the drop.
  *
- * @param target - ISO 8601 with a UTC offset.
  * @throws TARGET_NOT_REACHED if the archive has no transaction record after the target, so that earlier commits may be
- *   missing too.
+ *   missing too, unless the target accepts that.
  * @throws INTEGRITY if pg_waldump cannot read a segment.
  */
-export async function findStopLsn(search: ArchivedWal, target: string): Promise<string> {
+export async function findTimeStop(search: ArchivedWal, target: ReplayStopTarget): Promise<TimeStop> {
+  const reader = await openSegmentReader(search)
+  const stop = await findLastTransaction(search, reader, target)
+  if (target.beforeDropOf === undefined) return stop
+
+  // DROP DATABASE first marks the database as invalid, but its data stays whole until the record that removes it.
+  const { segmentBytes } = search.listing
+  const [backupEnd, end] = [parseLsn(search.base.lsnStop), parseLsn(stop.lsn)]
+  for (let number = segmentNumberAt(end, segmentBytes); number >= segmentNumberAt(backupEnd, segmentBytes); number--) {
+    const drops = await reader.listDrops(number)
+    const drop = drops.findLast(({ oid, lsn }) => oid === target.beforeDropOf && lsn > backupEnd && lsn < end)
+    if (drop) return { lsn: formatLsn(drop.lsn), stoppedEarly: 'drop' }
+  }
+  return stop
+}
+
+async function findLastTransaction(
+  search: ArchivedWal,
+  { nameOf, listRecords }: Awaited<ReturnType<typeof openSegmentReader>>,
+  { time: target = '', acceptsEarlierEnd }: ReplayStopTarget,
+): Promise<TimeStop> {
   const { listing } = search
   const backupEnd = search.base.lsnStop
   const time = toSortableTime(target)
-  const { nameOf, listRecords } = await openSegmentReader(search)
   const isBefore = (record: TransactionRecord) => record.time <= time
 
   const first = segmentNumberAt(parseLsn(backupEnd), listing.segmentBytes)
@@ -89,11 +114,15 @@ export async function findStopLsn(search: ArchivedWal, target: string): Promise<
   let last: TransactionRecord | undefined
   for (let number = low; ; number++) {
     const records = await listRecords(number)
-    if (!records) throw notReachedError(target, nameOf(number), last)
-    const next = records.findIndex((record) => !isBefore(record))
-    last = (next < 0 ? records.at(-1) : records[next - 1]) ?? last
-    // Replay stops before the first record that starts at or after the returned LSN.
-    if (next >= 0) return last && last.lsn >= parseLsn(backupEnd) ? formatLsn(last.lsn + 1n) : backupEnd
+    if (!records && !acceptsEarlierEnd) throw notReachedError(target, nameOf(number), last)
+    const next = records?.findIndex((record) => !isBefore(record)) ?? 0
+    last = (next < 0 ? records?.at(-1) : records?.[next - 1]) ?? last
+    if (next < 0) continue
+
+    const stoppedEarly = records ? undefined : 'end-of-wal'
+    if (!last || last.lsn < parseLsn(backupEnd)) return { lsn: backupEnd, stoppedEarly }
+    // An exclusive target needs a further record, which may not follow the last transaction of the archive.
+    return records ? { lsn: formatLsn(last.lsn + 1n) } : { lsn: formatLsn(last.lsn), isInclusive: true, stoppedEarly }
   }
 }
 
@@ -108,7 +137,6 @@ const notReachedError = (target: string, missing: string, last: TransactionRecor
     `the archived WAL ends before the target ${target}: ${last ? `its last transaction is from ${last.time}, and ` : ''}the archive does not have ${missing}`,
     {
       object: missing,
-      details: { isEndOfWal: true, lastCommit: last?.time },
       next: 'choose an earlier target, or --target end-of-log, which gives the same state if nothing was committed since',
     },
   )
@@ -117,6 +145,8 @@ const notReachedError = (target: string, missing: string, last: TransactionRecor
 const MAX_KEPT_BYTES = 128 * 1024 * 1024
 const TRANSACTION_RECORD =
   /^rmgr: Transaction .*? lsn: (\w+\/\w+), prev \S+ desc: (?:(?:COMMIT|ABORT)(?:_PREPARED \d+:)?|PREPARE gid .*:) (\d{4}-\d\d-\d\d) ([\d:]{8}\.\d{6}) UTC/gm
+
+const DROP_RECORD = /^rmgr: Database .*? lsn: (\w+\/\w+), prev \S+ desc: DROP dir \d+\/(\d+)/gm
 
 /** Returns functions that take the number of a segment in the history of the timeline. */
 async function openSegmentReader(search: ArchivedWal) {
@@ -144,12 +174,30 @@ async function openSegmentReader(search: ArchivedWal) {
 
   /** Returns the transaction records that start in a segment, or undefined if the archive lacks the segment. */
   async function listRecords(number: number): Promise<TransactionRecord[] | undefined> {
-    if (!scanned.has(number) && (await download(number))) scanned.set(number, await scan(number))
-    while (kept.length > Math.max(2, MAX_KEPT_BYTES / segmentBytes)) await rm(pathOf(kept.shift() as number))
+    if (!scanned.has(number) && (await download(number))) {
+      const matches = await scan(number, 'Transaction', TRANSACTION_RECORD)
+      scanned.set(
+        number,
+        matches.map(({ lsn, fields: [day, clock] }) => ({ lsn, time: `${day}T${clock}Z` })),
+      )
+    }
+    await limitKeptSegments()
     return scanned.get(number)
   }
 
-  async function scan(number: number): Promise<TransactionRecord[]> {
+  /** Returns the records that remove the files of a database, and start in a segment. */
+  async function listDrops(number: number): Promise<{ lsn: bigint; oid: number }[]> {
+    const matches = (await download(number)) ? await scan(number, 'Database', DROP_RECORD) : []
+    await limitKeptSegments()
+    return matches.map(({ lsn, fields: [oid] }) => ({ lsn, oid: Number(oid) }))
+  }
+
+  async function limitKeptSegments(): Promise<void> {
+    while (kept.length > Math.max(2, MAX_KEPT_BYTES / segmentBytes)) await rm(pathOf(kept.shift() as number))
+  }
+
+  /** Returns the records of one resource manager that match `pattern`, whose first group is the LSN. */
+  async function scan(number: number, manager: string, pattern: RegExp) {
     const continued = await readContinuationBytes(pathOf(number))
     if (continued >= segmentBytes) return []
     const start = segmentEnd(number - 1, segmentBytes)
@@ -162,7 +210,7 @@ async function openSegmentReader(search: ArchivedWal) {
       if (await download(each)) files.set(segmentName({ timeline, number: each }, segmentBytes), pathOf(each))
       else end = segmentEnd(each - 1, segmentBytes)
     if (end > walEnd) end = walEnd
-    const output = await dumpTransactions(search, files, start, end).catch(async (error: unknown) => {
+    const output = await dumpRecords(search, manager, files, start, end).catch(async (error: unknown) => {
       if (!hasErrorCode(error, 'PROCESS_FAILED') || error.details['exitCode'] !== 1) throw error
       // No record starts in a segment that holds only the rest of a large record, or the rest of a 24-byte WAL switch.
       const mayBeEmpty = end < next || (continued > 0 && (continued < 24 || continued > 0.97 * segmentBytes))
@@ -171,11 +219,11 @@ async function openSegmentReader(search: ArchivedWal) {
         object: nameOf(number),
       })
     })
-    return [...output.matchAll(TRANSACTION_RECORD)]
-      .map(([, lsn = '', day, clock]) => ({ lsn: parseLsn(lsn), time: `${day}T${clock}Z` }))
+    return [...output.matchAll(pattern)]
+      .map(([, lsn = '', ...fields]) => ({ lsn: parseLsn(lsn), fields }))
       .filter(({ lsn }) => lsn < next)
   }
-  return { nameOf, listRecords }
+  return { nameOf, listRecords, listDrops }
 }
 
 /**
@@ -192,8 +240,9 @@ async function readContinuationBytes(file: string): Promise<number> {
  * Runs pg_waldump on `files`, which maps link names to segments. pg_waldump reads only files that are named after one
  * timeline.
  */
-async function dumpTransactions(
+async function dumpRecords(
   { walDir, binDir, timeline, signal }: ArchivedWal,
+  manager: string,
   files: Map<string, string>,
   start: bigint,
   end: bigint,
@@ -203,7 +252,7 @@ async function dumpTransactions(
   try {
     for (const [name, file] of files) await symlink(file, join(links, name))
     const args = [
-      '--rmgr=Transaction',
+      `--rmgr=${manager}`,
       '-p',
       links,
       '-t',

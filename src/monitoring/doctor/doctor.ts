@@ -7,6 +7,7 @@ import { checkDisks, checkRepositories, checkTemporal } from './repositories-and
 import { locateSources, omitRemoteSources, type SourceLocations } from './source-locations.ts'
 import { checkServers, checkSources } from './sources.ts'
 import { checkTools } from './tools.ts'
+import { checkWalSources } from './wal-sources.ts'
 
 /** Runs the checks of the selected areas concurrently. Problems are returned as failed checks. */
 export async function runChecks(
@@ -28,7 +29,10 @@ export async function runChecks(
     disks: (recorder) => checkDisks(config, recorder, stateDir),
     repositories: (recorder) => checkRepositories(config, recorder),
     temporal: (recorder) => checkTemporal(config, recorder),
-    sources: async (recorder) => checkSources(config, recorder, services, await locate()),
+    async sources(recorder) {
+      await checkSources(config, recorder, services, await locate())
+      await checkWalSources(config, recorder, services, await locate())
+    },
     servers: async (recorder) => checkServers(config, recorder, await locate()),
   }
 

@@ -31,6 +31,8 @@ import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { describeWarmStandby } from './warm-standbys.ts'
 import { findMissingPrograms } from './missing-programs.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
+import { addHistory } from './source-history.ts'
+import type { HistoryInput } from '../../restore/history/recovery-history.ts'
 import { createDamageFinder } from './repository-damage.ts'
 
 export type { CollectorOptions }
@@ -94,7 +96,8 @@ export function createOverviewCollector(
     const copies = Map.groupBy([...listing.byRepository.values()].flat(), ({ source }) => source)
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
-    const sources = await mapConcurrently(
+    const inputs = new Map<string, HistoryInput>()
+    const separate = await mapConcurrently(
       Object.entries(config.sources),
       async ([source, settings]): Promise<SourceFacts> => {
         const { driver, objectives, repository } = settings
@@ -111,6 +114,7 @@ export function createOverviewCollector(
         const cacheKey = `${verified?.id}/${verified?.verification?.at}`
         const restoreSeconds =
           verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
+        inputs.set(source, { source, points, wal, problem: wal ? undefined : problem, pointSeconds: restoreSeconds })
         const repositories = listSourceRepositories(settings)
         const isOnlyInReplica = !unreachable.has(repository) && points[0]?.repositories?.includes(repository) === false
         const input = { driver, freshness, objectives, settings, points, runs }
@@ -130,6 +134,7 @@ export function createOverviewCollector(
         }
       },
     )
+    const sources = await mapConcurrently(separate, (facts) => addHistory(config, facts, inputs, now))
     const retired = listRetiredSources(config, listing.points)
     const missingPrograms = findMissingPrograms(config, listing.points, workerPrograms)
     return assessHealth({

@@ -220,7 +220,15 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
   const { shrink } = facts
   if (shrink) {
     const detail = `if the loss was intended, run ${acceptShrinkCommand(source, shrink)}`
-    yield { code: 'sourceShrank', text: describeShrink(shrink), detail, command: formatUndoCommand(source, shrink) }
+    const reason = { code: 'sourceShrank', text: describeShrink(shrink), detail } as const
+    const { earlierEnd } = facts.history?.newCluster ?? {}
+    yield earlierEnd
+      ? {
+          ...reason,
+          text: `The database is in a new cluster. ${reason.text}`,
+          command: `holdfast restore ${source} --in-place --time ${earlierEnd}`,
+        }
+      : { ...reason, command: formatUndoCommand(source, shrink) }
   }
   if (run !== undefined)
     yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }

@@ -34,6 +34,7 @@ import type { Notices, Ownership } from '../../temporal/notices.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { formatRepairCommand } from '../../contract/repository-check.ts'
 import { findUnresolvedBackupFailure } from './failed-runs.ts'
+import type { HistorySummary } from './source-history.ts'
 import type { SiteLoss } from './site-loss.ts'
 import type { UnlistedDatabases } from './unlisted-databases.ts'
 import type { WarmStandbyStatus } from '../../contract/warm-standby.ts'
@@ -102,6 +103,10 @@ export interface SourceFacts extends SourceStatus {
   backupSeconds?: number
   /** The number of gaps in the archived WAL. Absent if the source archives none, or the archive could not be read. */
   walGaps?: number
+  /** The moments to which the source can be recovered. Absent if it has no WAL. */
+  history?: HistorySummary
+  /** The advice to add `walSource`, if a physical source has the same address. */
+  walSourceAdvice?: string
   /** The reason why the live server does not archive its WAL. */
   archiverFailure?: string
   /** The backup activity on each of the last 91 days, oldest first. */

@@ -140,7 +140,7 @@ function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefin
     !systemId || !point.position || systemId === point.position.systemId
   const ends = (wal?.windows ?? [])
     .filter((window) => !window.isBackupOnly && isOwnCluster(window))
-    .toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a))
+    .toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a) || b.timeline - a.timeline)
   const [last] = ends
   if (!wal || !last) return sincePoint
   const isUnbroken = countWalGaps(wal) === 0 || Date.parse(point.completedAt) >= Date.parse(last.from.time)

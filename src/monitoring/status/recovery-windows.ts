@@ -32,7 +32,6 @@ import { countWorkers } from '../../temporal/task-queues.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 import { findWalStream, readStreamHealth, type StreamHealth } from '../../temporal/wal-streams.ts'
-import { findClusterSource } from '../../config/cluster-source.ts'
 import type { WalStream } from '../../contract/wal-stream.ts'
 import { indexPoints } from '../../core/points/point-index.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
@@ -236,6 +235,8 @@ interface InspectionRequest {
   isOffline?: boolean
   /** True if the caller does not need `archiverFailure`, so that it need not wait for the live server. */
   skipsArchiver?: boolean
+  /** With `skipsArchiver`: still reads the position of a receiver, which needs only Temporal. */
+  withPosition?: boolean
   /** True for the routine status, which may take the middle of a long archive from a cached listing. */
   canUseCache?: boolean
   /** The end of the last run that may have found or closed a gap. A result from before that run is not reused. */
@@ -356,7 +357,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
       stream ? inspectStream(stream, request) : { failure: await inspectArchiver(source, request) }
     const [archived, health] = await Promise.all([
       readCached(source, request),
-      request.skipsArchiver ? undefined : askArchiver(),
+      request.skipsArchiver && !(stream && request.withPosition) ? undefined : askArchiver(),
     ])
     const found = { ...addArchiverFailure(archived, health?.failure) }
 
@@ -415,10 +416,4 @@ function createStreamInspector({ client }: CollectorOptions) {
     if (!isOffline) await read().catch(() => {})
     return last.get(stream.source) ?? {}
   }
-}
-
-/** Reads the current recovery windows of a source, without a cache. A dump source has those of its server. */
-export async function readSourceWindows(options: CollectorOptions, source: string): Promise<WalInspection> {
-  const archiving = (await findClusterSource(options.config, source)) ?? source
-  return combineInspections(await createWalInspector(options)(archiving, { skipsArchiver: true }))
 }

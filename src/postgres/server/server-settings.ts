@@ -137,12 +137,13 @@ interface DefinedSetting {
  * `pg_file_settings`, which needs a privilege, and by their use in the current database or in `checks`.
  *
  * @param checks - The user-defined checks of the source.
- * @param options - `withDatabase` includes the values from ALTER DATABASE.
+ * @param options - `withDatabase` includes the values from ALTER DATABASE. If the server is a restored copy, `original`
+ *   has the settings of its source. They replace those of the copy, which runs with fewer libraries and less memory.
  */
 export async function readServerSettings(
   client: Client,
   checks: unknown,
-  { withDatabase = false } = {},
+  { withDatabase = false, original }: { withDatabase?: boolean; original?: RecordedSettings } = {},
 ): Promise<RecordedSettings> {
   const recorded: RecordedSettings = { session: {}, libraries: {}, sizes: {}, unreadable: [] }
   const defined = await queryRows<DefinedSetting>(
@@ -164,12 +165,16 @@ export async function readServerSettings(
   const access = await readSettingsAccess(client)
   recorded.unreadable = access.unreadable
   recorded.provider = access.provider
+  if (original) {
+    const { libraries, sizes, unreadable, session } = structuredClone(original)
+    Object.assign(recorded, { libraries, sizes, unreadable, session: { ...recorded.session, ...session } })
+  }
   // Holdfast's sessions override some settings, whose configured values are therefore only in these sources. Later rows
   // take precedence.
   const configured = await queryRows<{ name: string; value: string }>(
     client,
     `select lower(name) as name, value from (
-       ${access.canReadFiles ? 'select name, setting, seqno from pg_file_settings where error is null' : "select '', '', 0"}
+       ${access.canReadFiles && !original ? 'select name, setting, seqno from pg_file_settings where error is null' : "select '', '', 0"}
        union all select split_part(item, '=', 1), substr(item, strpos(item, '=') + 1), 1e9 + setdatabase::int8
        from pg_db_role_setting, unnest(setconfig) item
        where setrole = 0 and (setdatabase = 0 or $1 and setdatabase = (select oid from pg_database where datname = current_database()))

@@ -16,6 +16,8 @@ const entrySchema = z.looseObject({
   source: name,
   /** When the server first answered without this database. Absent while the database exists. */
   droppedAt: isoTime.optional(),
+  /** With `droppedAt`: when the server last answered with this database, if the same process has seen that. */
+  lastSeenAt: isoTime.optional(),
   /** Who has confirmed that the drop was intended. */
   dropAccepted: z.object({ at: isoTime, actor: z.string(), reason: z.string().optional() }).optional(),
 })

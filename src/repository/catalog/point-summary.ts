@@ -59,6 +59,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     description: manifest.description,
     schemaVersion: manifest.schemaVersion,
     position,
+    databases: manifest.consistency.databaseOids,
     sightings: sightings.length > 0 ? sightings : undefined,
     needs: listRestoreNeeds(manifest),
     label: manifest.reference?.label,

@@ -125,6 +125,11 @@ export const walRecordSchema = defineRecord('wal', {
   archivedAt: z.iso.datetime({ offset: true }),
   /** The file's modification time. Everything logged up to that time is in this file or an earlier one. */
   writtenAt: z.iso.datetime({ offset: true }),
+  /**
+   * Set by a receiver: the time of the last commit up to the end of this file, by the server's clock. Null if it has
+   * received no commit since it connected.
+   */
+  lastCommitAt: z.iso.datetime({ offset: true }).nullable().optional(),
   holdfastVersion: z.string(),
   /** The size of the whole segment, if the file is a piece of one. */
   segmentBytes: z.number().int().optional(),

@@ -61,9 +61,14 @@ export async function listSegmentFiles(archive: ReadableWalArchive, segment: str
  * @throws SIGNATURE_INVALID or INTEGRITY if a record is invalid.
  */
 export async function readPieceChain(archive: ReadableWalArchive, segment: string, systemId: string | undefined) {
-  const [chain = []] = listPieceChains(await omitLostFiles(archive, await listSegmentFiles(archive, segment, systemId)))
-  return mapConcurrently(chain, async ({ name, from }) => ({
+  return mapConcurrently(await listPieceChain(archive, segment, systemId), async ({ name, from }) => ({
     from,
     record: await readValidWalRecord(archive, parseWalName(name)),
   }))
+}
+
+/** Like {@link readPieceChain}, without the records. */
+export async function listPieceChain(archive: ReadableWalArchive, segment: string, systemId: string | undefined) {
+  const [chain = []] = listPieceChains(await omitLostFiles(archive, await listSegmentFiles(archive, segment, systemId)))
+  return chain
 }

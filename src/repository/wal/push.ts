@@ -92,14 +92,15 @@ export interface StreamedCluster {
  */
 export async function pushStreamedWal(
   archive: WritableWalArchive,
-  files: readonly { name: string; bytes: Buffer }[],
+  files: readonly ({ name: string; bytes: Buffer } & Pick<WalContent, 'lastCommitAt'>)[],
   { signal, systemId, segmentBytes }: StreamedCluster & { signal: AbortSignal },
 ): Promise<void> {
-  const jobs = files.map(({ name, bytes }): PushJob => {
+  const jobs = files.map(({ name, bytes, lastCommitAt }): PushJob => {
     requireWholePiece(name, bytes.length)
     const content: WalContent = {
       size: bytes.length,
       writtenAt: new Date(),
+      lastCommitAt,
       digest: async () => blake3Hex(bytes),
       readText: async () => bytes.toString(),
       store: (sink, part) => sink.storeStream({ ...part, stream: Readable.from([bytes]) }),
@@ -177,6 +178,7 @@ async function pushFile(
 interface WalContent {
   size: number
   writtenAt: Date
+  lastCommitAt?: WalRecord['lastCommitAt']
   digest(): Promise<string>
   readText(): Promise<string>
   /** Uploads the bytes. The result includes their digest and size. */
@@ -242,6 +244,7 @@ async function createSignedWalRecord(
     systemId: name.systemId,
     archivedAt: new Date().toISOString(),
     writtenAt: content.writtenAt.toISOString(),
+    lastCommitAt: content.lastCommitAt,
     holdfastVersion: VERSION,
     segmentBytes: name.kind === 'piece' ? segmentBytes : undefined,
     artifact,

@@ -25,6 +25,8 @@ import {
 } from '../../postgres/connection/client.ts'
 import { formatAddress, readLoginRights } from '../../postgres/privileges/login-rights.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
+import type { ReplayPlan } from '../../contract/wal-recovery.ts'
+import type { RecoveredPoint } from '../offline/from-wal.ts'
 import type { OfflineRepositories } from '../offline/repositories.ts'
 import { restoreDirectly, restoreFromAnyCopy, type chooseOfflinePoint } from '../offline/restore.ts'
 import {
@@ -59,6 +61,14 @@ export interface PlannedSource {
   point?: PointSummary
   /** The names of the repositories that have `point`. */
   holders: string[]
+  /** Set if the database is recovered from the WAL of its server. `point` is then the dump before that moment. */
+  replay?: ReplayPlan
+  /** With `replay`: true if a verification has replayed that WAL. */
+  isVerified?: boolean
+  /** The warnings about its route. */
+  warnings?: Warning[]
+  /** True if the source streams the WAL of other sources, and needs no restore once they are back. */
+  followsDatabases?: boolean
 }
 
 /** The user's choices for all sources. */
@@ -77,6 +87,8 @@ interface SourceRecovery extends RecoveredInstallation, PlannedSource, RecoveryO
   target?: string
   /** A source that must be restored first, and was not. */
   blocker?: string
+  /** The dump that was recovered for `replay`. */
+  fromWal?: RecoveredPoint
 }
 
 /**
@@ -119,11 +131,17 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
     )
   try {
     const context = { signal: job.signal, onProgress: job.onProgress }
-    const restored = await restoreFromAnyCopy(job.repositories, choice, context, (point) => restoreFrom(job, point))
-    const { state, location, repository, warnings, notes, isLive } = restored
+    const { fromWal } = job
+    const restored = fromWal
+      ? { ...(await restoreFrom(job, { ...fromWal.point, context })), repository: undefined }
+      : await restoreFromAnyCopy(job.repositories, choice, context, (point) => restoreFrom(job, point))
+    const { state, location, repository, isLive } = restored
     if (isLive) await resumeSchedules(recovered, job.config, source)
-    if (choice.note) notes.unshift(choice.note)
-    return { source, state, summary: `${state} ${choice.id} from ${repository} into ${location}`, warnings, notes }
+
+    const origin = fromWal ? `the state of ${fromWal.outcome.dataTime}` : `${choice.id} from ${repository}`
+    const warnings = [...(job.warnings ?? []), ...(fromWal?.warnings ?? []), ...restored.warnings]
+    const notes = [(fromWal ?? choice).note ?? [], restored.notes].flat()
+    return { source, state, summary: `${state} ${origin} into ${location}`, warnings, notes }
   } catch (error) {
     if (job.signal.aborted) throw error
     return fail(error)
@@ -197,7 +215,7 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
   const { restored, logins, passwordNotes } = await withCreatedRoles(
     { folder: dirname(job.recovered.file), connection, wanted: roles },
     async (existingRoles) => ({
-      restored: await restoreDirectly(point, createServerSteps({ ...request, roles: job.roles })),
+      restored: await restoreDirectly(point, createServerSteps({ ...request, roles: job.roles, isEmpty: true })),
       logins: await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts }),
       // The restore knows only the roles that it has created itself, and not those of an earlier attempt.
       passwordNotes: await describeMissingPasswords(

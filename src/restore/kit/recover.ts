@@ -1,6 +1,6 @@
 /** Plans and runs the restores of an installation that was rebuilt from a recovery kit. */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import { listSourceRepositories, getSourceConfig } from '../../config/lookup.ts'
+import { getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
 import { HoldfastError, amendError, messageOf } from '../../core/errors.ts'
@@ -20,10 +20,15 @@ import {
   recoverSource,
 } from './recover-source.ts'
 import { getTraits } from '../../drivers/registry.ts'
-import { createStoredPointLister } from '../../monitoring/status/recovery-windows.ts'
+import { createWalPlanner, withRecoveredDatabases } from './recover-from-wal.ts'
+import { followsItsDatabases, recoverWalSource } from './recover-wal-source.ts'
 
-/** Returns the operations of one run of `recover`. Call `close` afterwards. */
-export function openRecovery(installation: RecoveredInstallation) {
+/**
+ * Returns the operations of one run of `recover`. Call `close` afterwards.
+ *
+ * @param time - The moment to recover (ISO 8601). By default, the last one that the repositories have.
+ */
+export function openRecovery(installation: RecoveredInstallation, time?: string) {
   const { config, services, recovered } = installation
   const opened: OfflineRepositories[] = []
   return {
@@ -60,13 +65,13 @@ export function openRecovery(installation: RecoveredInstallation) {
         const id = requested.get(name) ?? record?.members.find(({ source }) => source === name)?.id
         const findCopy = (repository: string, pointId = id) =>
           listings.get(repository)?.find((point) => point.source === name && point.id === (pointId ?? point.id))
-        const planned = { name, after, id, repositories, holders: [] }
+        const followsDatabases = id === undefined && followsItsDatabases(config, name)
+        const planned = { name, after, id, repositories, holders: [], followsDatabases }
         if (!repositories.names.some((repository) => findCopy(repository))) return planned
         try {
-          const target =
-            id === undefined && getTraits(getSourceConfig(config, name)).engineRepositories
-              ? ({ endOfLog: true } as const)
-              : undefined
+          const { engineRepositories } = getTraits(getSourceConfig(config, name))
+          const latest = engineRepositories && ({ endOfLog: true } as const)
+          const target = id === undefined ? (time === undefined ? latest : { time }) : undefined
           const choice = await chooseOfflinePoint(repositories, { recoveryPoint: id, target })
           const holders = repositories.names.filter((repository) => findCopy(repository, choice.id))
           return { ...planned, choice, holders, point: findCopy(choice.repository ?? repositories.own, choice.id) }
@@ -74,32 +79,40 @@ export function openRecovery(installation: RecoveredInstallation) {
           return { ...planned, error }
         }
       })
-      for (const { name } of waiting)
-        warnings.push(...(await warnAboutStreamedWal(installation, name, [...listings.keys()])))
+
+      // One after another, so that the databases of a server share the listing of its WAL.
+      const planWal = createWalPlanner({ config, services }, time)
+      for (const step of plan.filter(({ id, holders }) => id === undefined && holders.length > 0))
+        Object.assign(step, await planWal(step.name).catch((error: unknown) => ({ error })))
       return { plan, warnings }
     },
 
     /**
      * Restores the sources of a plan one after another. `waiting` names the sources that still have `awaitingRecovery`
      * afterwards.
+     *
+     * @throws The errors of `withRecoveredDatabases`, before any source is restored.
      */
     async restore(plan: readonly PlannedSource[], options: RecoveryOptions) {
+      const getTarget = ({ name }: PlannedSource) => options.targets.get(name)
+      const { followers = [], steps = [] } = Object.groupBy(plan, (step) =>
+        step.followsDatabases && getTarget(step) === undefined ? 'followers' : 'steps',
+      )
+      const loaded = steps.filter((step) => ![undefined, 'keep', 'skip'].includes(getTarget(step)))
+      const context = { config, services, signal: options.signal, onProgress: options.onProgress }
+
       const sources: SourceOutcome[] = []
-      for (const step of plan) {
-        options.signal.throwIfAborted()
-        const blocker = sources.find(({ source, isBlocking }) => isBlocking && step.after.includes(source))?.source
-        const onProgress = ({ phase }: Progress) => options.onProgress({ phase: `${step.name}: ${phase}` })
-        sources.push(
-          await recoverSource({
-            ...installation,
-            ...step,
-            ...options,
-            blocker,
-            target: options.targets.get(step.name),
-            onProgress,
-          }),
-        )
-      }
+      await withRecoveredDatabases({ ...context, isLastCommit: time === undefined }, loaded, async (fromWal) => {
+        for (const step of steps) {
+          options.signal.throwIfAborted()
+          const blocker = sources.find(({ source, isBlocking }) => isBlocking && step.after.includes(source))?.source
+          const onProgress = ({ phase }: Progress) => options.onProgress({ phase: `${step.name}: ${phase}` })
+          const own = { blocker, target: getTarget(step), fromWal: fromWal.get(step.name), onProgress }
+          sources.push(await recoverSource({ ...installation, ...step, ...options, ...own }))
+        }
+      })
+      for (const { name } of followers) sources.push(await recoverWalSource({ ...installation, ...options }, name))
+
       const after = await loadWithDatabases(recovered, config)
       const all = Object.entries({ ...after.sources, ...listWrittenSources(after) })
       return { sources, waiting: all.flatMap(([name, { awaitingRecovery }]) => (awaitingRecovery ? name : [])) }
@@ -109,25 +122,6 @@ export function openRecovery(installation: RecoveredInstallation) {
       for (const repositories of opened) repositories.close()
     },
   }
-}
-
-/** Returns a warning if a source has streamed WAL, which only a running installation can replay. */
-async function warnAboutStreamedWal(
-  { config, services }: RecoveredInstallation,
-  source: string,
-  readable: string[],
-): Promise<Warning[]> {
-  const settings = getSourceConfig(config, source)
-  if (!getTraits(settings).streamedArchive) return []
-  const repositories = listSourceRepositories(settings).filter((name) => readable.includes(name))
-  const listPoints = createStoredPointLister(services, source, repositories)
-  const read = async () => (await services.repositoryDriver(source)).pointInTime?.window?.(listPoints)
-  const end = (await read().catch(() => undefined))?.windows
-    .map(({ to }) => to.time)
-    .sort()
-    .at(-1)
-  const message = `The restored databases lack the writes after their dumps, which the WAL of ${source} has${end ? ` (its last upload was at ${end})` : ''}. Before any application starts, follow "After a total loss" in docs/streaming.md`
-  return [{ id: 'wal-missing', message }]
 }
 
 function adviseWithoutSet(error: unknown): never {

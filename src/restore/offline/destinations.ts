@@ -6,7 +6,8 @@ import { join } from 'node:path'
 import type { ServerDestination } from '../../contract/instances.ts'
 import { type RestoreDestination, type RestoreSteps, toServerDestination } from '../../contract/restore-sequence.ts'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
-import { omissionWarnings } from '../../core/points/omissions.ts'
+import { findUnacceptedLoss } from '../../contract/wal-recovery.ts'
+import { findEmptiedTables, omissionWarnings } from '../../core/points/omissions.ts'
 import { createSilentContext, type DriverContext } from '../../core/progress.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { attributeWarnings, type Warning } from '../../core/warnings.ts'
@@ -54,19 +55,23 @@ export interface ServerRequest
   server: ServerDestination
   /** The fingerprint of the database to replace, if it exists. */
   confirm?: string
+  /** True if the database to replace is known to have no objects. */
+  isEmpty?: boolean
   /** Receives each limit of the restore before the load begins. */
   onLimit?(limit: string): void
 }
 
 /**
  * Returns the steps that load a dump into a database. They need no settings of the source, which may not fit this
- * machine. `check` throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint.
+ * machine. `check` throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint, and
+ * NOT_READY if the restore would empty unlogged tables that `acceptDifferences` does not name.
  */
 export function createServerSteps({
   source,
   connection,
   confirm: given,
   onLimit,
+  isEmpty,
   ...options
 }: ServerRequest): DestinationSteps {
   // The load reads only settings that have defaults. The schema requires the other two.
@@ -102,6 +107,12 @@ export function createServerSteps({
           next: `if ${formatCondition(target)}, add --confirm ${quoteShellArg(target.fingerprint)}`,
         })
       })
+
+      const isReplaced = options.server.isSource && !target.isMissing && !isEmpty
+      const loss = findUnacceptedLoss(isReplaced ? findEmptiedTables(point.manifest) : undefined, options, (tables) =>
+        ['repeat the command with', ...tables.map((table) => `--accept-difference ${quoteShellArg(table)}`)].join(' '),
+      )
+      if (loss) throw errors.notReady(loss.message, { object: point.manifest.id, next: loss.next })
       return point
     },
     stage: async (point) => ({ ...(await inPlace.stage({ ...point, options, dir })), files: [`into ${name}`] }),

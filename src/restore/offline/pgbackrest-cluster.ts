@@ -20,7 +20,7 @@ import { getBackupReference, writeRestoreConfig } from '../../drivers/postgres-p
 import { planStanzaRecovery, readStanzaWindows } from '../../drivers/postgres-physical/pgbackrest/engine.ts'
 import { openStanza, type Stanza } from '../../drivers/postgres-physical/pgbackrest/stanza.ts'
 import { pitrBaseFromManifest } from '../../drivers/postgres-physical/pitr-bases.ts'
-import { findStopLsn } from '../../drivers/postgres-physical/time-target.ts'
+import { findTimeStop } from '../../drivers/postgres-physical/time-target.ts'
 import {
   getRequiredSettings,
   readControlData,
@@ -143,7 +143,7 @@ async function prepareTarget(
   const binDir = await findBinDir({ version: await readMajorVersion(dirs.dataDir), server: true })
   const fetch = (wal: string, to: string) => stanza.archiveGet(wal, to, dirs)
   const wal = { ...context, listing, timeline, base, fetch, walDir: join(dirs.workDir, 'wal'), binDir }
-  const stop = time === undefined ? target : { lsn: await findStopLsn(wal, time) }
+  const stop = time === undefined ? target : await findTimeStop(wal, { time })
   await provideForkSegments(wal, dirs.dataDir)
   return { ...recoverySettings(stop, toTargetTimeline(timeline, listing)), recovery_target_action: 'promote' }
 }

@@ -7,6 +7,8 @@ import { getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { resolveServerConnection, resolveServerDestination } from '../../config/server-destination.ts'
 import { isDump } from '../../config/sections/sources.ts'
+import type { PitrTarget } from '../../contract/inputs.ts'
+import { getTraits } from '../../drivers/registry.ts'
 import type { RestoreInput } from '../../contract/restore-request.ts'
 import { type HoldfastError, errors } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
@@ -20,8 +22,14 @@ import { resolveArgumentSecret } from '../../util/settings/secrets.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
 import { recordRepair, toRepair } from '../record-repair.ts'
 import { includeIfRetired } from '../../config/discovery/retired-sources.ts'
-import { type ServerRequest, createServerSteps, createUnpackSteps } from './destinations.ts'
-import { type OfflineAccess, isRepositoryUrl, openOfflineRepositories } from './repositories.ts'
+import { findWalConfig, restoreFromWal, warnIfServerIgnoresWal } from './from-wal.ts'
+import { type OpenedPoint, type ServerRequest, createServerSteps, createUnpackSteps } from './destinations.ts'
+import {
+  type OfflineAccess,
+  type OfflineRepositories,
+  isRepositoryUrl,
+  openOfflineRepositories,
+} from './repositories.ts'
 import { chooseOfflinePoint, restoreDirectly, restoreFromAnyCopy } from './restore.ts'
 
 /**
@@ -36,6 +44,7 @@ export interface OfflineOptions
   hasConfig: boolean
   /** Loads the configuration. It may be lost or broken, so this is called only for what the request leaves open. */
   withServices<T>(use: (services: OpenedServices, config: Config) => Promise<T>): Promise<T>
+  openServices(config: Config): Promise<OpenedServices>
   /** Receives each limit of the restore before the load begins. */
   onLimit(limit: string): void
 }
@@ -51,7 +60,7 @@ export const incompleteOfflineError = (source = 'orders', repository = 'folder:/
   })
 
 /**
- * Restores a whole recovery point in place, to a server, or into the new folder `into`. Here, `repository` can also be
+ * Restores a whole recovery point, or a moment of the WAL, in place, to a server, or into the new folder `into`. Here, `repository` can also be
  * a URL, and `server` a connection string. Takes no safety backup, stops no application, and writes no audit record.
  *
  * @returns The ID of the recovery point, the written files, notes, warnings, and in `next` the commands to run, in
@@ -70,33 +79,55 @@ export async function restoreOffline(request: RestoreInput, options: OfflineOpti
     })
   await readKeyFile('identity', access.identityFile)
 
-  const repositories = openOfflineRepositories(access)
-  try {
-    const choice = await chooseOfflinePoint(repositories, request)
-    const { files, notes, next, warnings } = await restoreFromAnyCopy(
-      repositories,
-      choice,
-      { signal, onProgress },
-      async (point) => {
-        const steps = database
-          ? createServerSteps(database)
-          : createUnpackSteps({ into: resolve(into), format, target: choice.target })
-        const restored = await restoreDirectly(point, steps)
-        if (steps.destination.kind !== 'in-place') return restored
+  const restore = async (point: OpenedPoint, target?: PitrTarget) => {
+    const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target })
+    const restored = { ...(await restoreDirectly(point, steps)), id: point.manifest.id }
+    if (steps.destination.kind !== 'in-place') return restored
 
-        // The backups since this recovery point have the data that was just replaced.
-        const repair = toRepair(point.manifest, {})
-        restored.warnings.push(
-          ...(await withServices(({ catalog }, config) => recordRepair({ config, catalog }, source, repair))),
-        )
-        restored.next.push(`holdfast backup ${source}`)
-        return restored
-      },
+    // The backups since this recovery point have the data that was just replaced.
+    const repair = toRepair(point.manifest, {})
+    restored.warnings.push(
+      ...(await withServices(({ catalog }, config) => recordRepair({ config, catalog }, source, repair))),
     )
-    return { id: choice.id, files, notes: choice.note ? [choice.note, ...notes] : notes, next, warnings }
+    restored.next.push(`holdfast backup ${source}`)
+    return restored
+  }
+
+  const repositories = openOfflineRepositories(access)
+  const restoreStored = async (isLinked: boolean) => {
+    // The end of the WAL of a database is only reached by a replay.
+    const target = isLinked && request.target?.endOfLog ? undefined : request.target
+    const choice = await chooseOfflinePoint(repositories, { ...request, target })
+    const context = { signal, onProgress }
+    const restored = await restoreFromAnyCopy(repositories, choice, context, (point) => restore(point, choice.target))
+    return { ...restored, notes: choice.note ? [choice.note, ...restored.notes] : restored.notes }
+  }
+  try {
+    const wal = await tryWal(request, { ...options, access, repositories }, restore)
+    const { id, files, notes, next, warnings } = wal.restored ?? (await restoreStored(wal.isLinked))
+    return { id, files, notes: [...wal.notes, ...notes], next, warnings: [...wal.warnings, ...warnings] }
   } finally {
     repositories.close()
   }
+}
+
+/** Restores from the WAL of the source's server, if the request and the state of the database call for that. */
+async function tryWal<T>(
+  request: RestoreInput,
+  options: OfflineOptions & { access: OfflineAccess; repositories: OfflineRepositories },
+  restore: (point: OpenedPoint) => Promise<T>,
+) {
+  const { access, signal, onProgress } = options
+  const config = request.recoveryPoint === 'latest' ? await findWalConfig(access, options.repositories) : undefined
+  if (!config) {
+    const warnings = access.config ? warnIfServerIgnoresWal(access.config, request) : []
+    return { restored: undefined, isLinked: false, notes: [], warnings }
+  }
+
+  const services = await options.openServices(config)
+  const context = { config, services, signal, onProgress, knowsServer: !isRepositoryUrl(request.repository) }
+  const isLinked = getTraits(getSourceConfig(config, request.source)).walSource !== undefined
+  return { ...(await restoreFromWal(context, request, restore).finally(() => services.close())), isLinked }
 }
 
 async function resolveAccess(

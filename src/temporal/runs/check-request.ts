@@ -157,7 +157,9 @@ async function requireFittingOptions(
     )
   if (request.revert) requireRevertSupport(source, getTraits(config))
 
-  const options = selectsBaseBackup(request) ? {} : { ...toDriverOptions(request), time: undefined }
+  // These targets select the data, and do not reach the driver.
+  const lastCommit = getTraits(config).walSource !== undefined && { endOfLog: undefined }
+  const options = selectsBaseBackup(request) ? {} : { ...toDriverOptions(request), time: undefined, ...lastCommit }
   refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || inPlace)
 }
 

@@ -2,9 +2,8 @@
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
-import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
 import { diffRecoveryPoints } from '../../monitoring/status/list-points.ts'
-import { planRecoveryToTime } from '../../monitoring/status/estimate-recovery.ts'
+import { chooseRoute } from '../../restore/history/choose-route.ts'
 import {
   type AddTool,
   backupSourceParameter,
@@ -16,7 +15,7 @@ import {
   startAndWait,
   unwrapRunResult,
 } from './tool-helpers.ts'
-import { readSourceWindows } from '../../monitoring/status/recovery-windows.ts'
+import { readHistory } from '../../monitoring/status/read-history.ts'
 import { showRunTo } from '../run-rows.ts'
 
 /** Registers `recovery.status`, `recovery.plan`, `backup.diff` and `failover.readiness`. */
@@ -51,16 +50,29 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
     annotations: READ_ONLY,
     async handle({ source: name, moment }) {
       const source = resolveSourceName(config, name)
-      const [{ points }, { sources }] = await Promise.all([listPointsWithForks(context, source), context.overview()])
-      const { wal: windows, problem } = await readSourceWindows(context, source)
-      if (problem && !windows)
-        throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${problem}`, { object: source })
-      const restoreSeconds = sources.find((candidate) => candidate.source === source)?.restoreSeconds
-      const plan = planRecoveryToTime({ source, points, windows, restoreSeconds }, moment)
-      if (plan) return plan
-      throw errors.targetOutOfRange(`${source} has no recovery point from before ${moment}`, {
-        next: 'choose a later time; backup.list shows the recovery points',
-      })
+      const history = await readHistory(context, source)
+      if (history.problem)
+        throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${history.problem}`, {
+          object: source,
+        })
+      const route = chooseRoute(history, moment)
+      if (!route)
+        throw errors.targetOutOfRange(`${source} has no recovery point from before ${moment}`, {
+          next: 'choose a later time; backup.list shows the recovery points',
+        })
+
+      // Only a restore of a database goes on to the end of WAL that stops short of the moment.
+      const { window, point, dataTime } = route
+      const time = history.walSource === undefined ? dataTime : new Date(moment).toISOString()
+      return {
+        route: window ? 'wal' : 'backup',
+        restores_to: dataTime,
+        lost_seconds: route.lostSeconds,
+        restore_seconds: route.seconds,
+        verified: route.isVerified,
+        warning: route.shortfall && `The WAL does not lead to that moment: ${route.shortfall}`,
+        command: `holdfast restore ${source} ${window ? `--time ${time}` : point?.id}`,
+      }
     },
   })
 

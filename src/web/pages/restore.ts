@@ -4,7 +4,7 @@ import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
-import { getWindowStart, type RecoveryWindows } from '../../core/wal/pitr-plan.ts'
+import { getWindowStart } from '../../core/wal/pitr-plan.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { findVerifiedAlternative, newestFirst } from '../../core/points/selection-rules.ts'
 import { formatWarning } from '../../core/warnings.ts'
@@ -30,7 +30,8 @@ import { type FormContext, inputField, optionalCredentials, selectField, startFo
 import { renderPage, sendHtml } from './layout.ts'
 import { renderKind, verificationBadge } from './recovery-points.ts'
 import { readTableChoices, renderTablePicker, type TableChoices } from './restore-tables.ts'
-import { readSourceWindows } from '../../monitoring/status/recovery-windows.ts'
+import type { HistoryWindow } from '../../restore/history/recovery-history.ts'
+import { readHistory } from '../../monitoring/status/read-history.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { canDownload } from '../download.ts'
 import { listTableMarks, type RestoreFormQuery } from './table-changes.ts'
@@ -58,7 +59,7 @@ interface RestorePageData {
   /** The names of the servers that the source can be restored to. */
   servers?: readonly string[]
   /** The point-in-time recovery windows, if the source archives WAL. */
-  windows?: RecoveryWindows
+  windows?: HistoryWindow[]
   /** The error message if the point-in-time recovery windows could not be read. */
   windowProblem?: string
   /** True if a time becomes a dump, which every kind of restore can load. */
@@ -124,21 +125,19 @@ export function addRestorePage(server: FastifyInstance, context: WebContext): vo
 async function readDriverChoices(context: WebContext, source: string): Promise<Partial<RestorePageData>> {
   const driver = await context.services.repositoryDriver(source, context.config.sources[source]?.host)
   const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
-  const { wal, problem } = await readSourceWindows(context, source)
+  const { windows, problem } = await readHistory(context, source)
   const canSkip = driver.restoreOptions?.includes('skipUnrestorable')
-  return { partsHint, canSkip, windows: wal, windowProblem: problem }
+  return { partsHint, canSkip, windows, windowProblem: problem }
 }
 
 const canRestore = ({ person }: FormContext): boolean => hasRole(person, roleToStart('restore'))
-const listContinuousWindows = ({ windows }: RestorePageData) =>
-  (windows?.windows ?? []).filter(({ isBackupOnly }) => !isBackupOnly)
 
 /** Renders the complete restore page. The form appears only for users who may start a restore. */
 export function restorePage(data: RestorePageData, context: FormContext): string {
   const { source, points, windowProblem } = data
   const now = Date.parse(context.once)
   const path = sourcePagePath(source)
-  const hasWindows = listContinuousWindows(data).length > 0
+  const hasWindows = (data.windows?.length ?? 0) > 0
   const isPointInTime = hasWindows && data.isPointInTime === true
   const otherMode = isPointInTime
     ? linkButton('Restore a recovery point', `${path}/restore`)
@@ -209,13 +208,13 @@ function renderPointChoice(data: RestorePageData, now: number): string {
 }
 
 function renderWindows(data: RestorePageData, now: number): string {
-  const windows = listContinuousWindows(data)
+  const { windows = [] } = data
   const isForked = new Set(windows.map(({ timeline }) => timeline)).size > 1
   const lines = windows.map(
     ({ from, to, timeline }) =>
       html`<li>${formatLocalTime(getWindowStart({ from, to }), 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${timeline}` : ''}</li>`,
   )
-  const gaps = data.windows?.gaps.filter(({ expired }) => !expired).length ?? 0
+  const gaps = windows.filter(({ endReason }) => endReason === 'gap' || endReason === 'damage').length
   return panel('Recovery windows', [
     renderTimeline(windows, now),
     html`<p>You can restore to any time in these windows:</p><ul>!${lines}</ul>`,
@@ -230,7 +229,7 @@ const TIMELINE_WIDTH = 1000
 const AXIS_FRACTIONS = [0, 0.25, 0.5, 0.75, 1]
 
 /** Renders the recovery windows on a time axis that ends at `now`, in epoch milliseconds. */
-function renderTimeline(windows: RecoveryWindows['windows'], now: number): string {
+function renderTimeline(windows: HistoryWindow[], now: number): string {
   const first = Math.min(...windows.map(({ from }) => Date.parse(from.time)))
   if (first >= now) return ''
   const x = (time: string) => Math.round(((Date.parse(time) - first) * TIMELINE_WIDTH) / (now - first))

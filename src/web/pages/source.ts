@@ -19,6 +19,7 @@ import {
   type PointListing,
   readOmissions,
 } from '../../monitoring/status/list-points.ts'
+import { describeUnlinked } from '../../monitoring/status/source-history.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
 import { addRetiredSource, findRetiredSource } from '../../config/discovery/retired-sources.ts'
 import type { WebContext } from '../api.ts'
@@ -132,7 +133,7 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
 
 function sourcePage(data: SourcePageData, context: FormContext): string {
   const { overview, source, config, points, problem } = data
-  const { source: name, driver, health, reasons } = source
+  const { source: name, driver, health, reasons, walSourceAdvice } = source
   const now = Date.parse(overview.at)
   const settings = config.sources[name]
   const newSources = findNewSources(overview)
@@ -153,7 +154,7 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
   const unreadable =
     problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
-!${hasTables ? tableChangesPanel(name, marks) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
+!${hasTables ? tableChangesPanel(name, marks) : ''}!${walSourceAdvice ? notice('info', undefined, html`<p>${describeUnlinked([name])}: ${walSourceAdvice}.</p>`) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
 !${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}

@@ -6,7 +6,7 @@ import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
 import type { PitrBase } from '../../../src/core/wal/pitr-plan.ts'
 import { parseLsn } from '../../../src/core/wal/lsns.ts'
-import { findStopLsn } from '../../../src/drivers/postgres-physical/time-target.ts'
+import { findTimeStop } from '../../../src/drivers/postgres-physical/time-target.ts'
 import { quiet } from '../../support/physical.ts'
 import { withClient } from '../../support/session.ts'
 
@@ -34,7 +34,7 @@ describe.each([
   ['the default version', undefined],
   ['version 19', 19],
 ] as const)('%s of PostgreSQL', (_, version) => {
-  describe.skipIf(version && !lookUpProgram(`postgres-${version}`))('findStopLsn', () => {
+  describe.skipIf(version && !lookUpProgram(`postgres-${version}`))('findTimeStop', () => {
     let cluster: Cluster
     let segments: string[]
     let backupEnd: string
@@ -71,7 +71,8 @@ describe.each([
         return segments.includes(wal)
       }
       const [walDir, base] = [join(cluster.dir, `search-${++searches}`), { lsnStop: backupEnd } as PitrBase]
-      return findStopLsn({ ...quiet(), listing, timeline: 1, base, fetch, walDir, binDir: cluster.binDir }, time)
+      const search = { ...quiet(), listing, timeline: 1, base, fetch, walDir, binDir: cluster.binDir }
+      return findTimeStop(search, { time }).then(({ lsn }) => lsn)
     }
 
     it.each(['2001-01-01T00:00:00Z', '2999-01-01T00:00:00Z'])(

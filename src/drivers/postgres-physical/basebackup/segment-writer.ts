@@ -1,5 +1,6 @@
 /** Stores a stream of WAL in an archive: each finished segment whole, and the open segment in pieces. */
 import { segmentEnd, segmentName, type WalSegmentId } from '../../../core/wal/lsns.ts'
+import type { CommitScanner } from '../../../postgres/replication/commit-scanner.ts'
 import { formatPieceName, listPieceChains, listSegmentFiles } from '../../../repository/wal/pieces.ts'
 import { deleteSupersededPieces } from '../../../repository/wal/prune.ts'
 import { pushStreamedWal, type StreamedCluster, type WritableWalArchive } from '../../../repository/wal/push.ts'
@@ -7,6 +8,8 @@ import { pushStreamedWal, type StreamedCluster, type WritableWalArchive } from '
 interface SegmentWriterOptions extends StreamedCluster {
   archive: WritableWalArchive
   signal: AbortSignal
+  /** Shared by the writers of consecutive segments. */
+  commits?: CommitScanner
 }
 
 type ByteRange = { from: number; to: number }
@@ -31,6 +34,7 @@ export class SegmentWriter {
     this.#name = segmentName(segment, options.segmentBytes)
     this.#start = segmentEnd(segment.number - 1, options.segmentBytes)
     this.#bytes = Buffer.alloc(options.segmentBytes)
+    options.commits?.startSegment()
   }
 
   /** The number of bytes that the segment still lacks. */
@@ -53,6 +57,7 @@ export class SegmentWriter {
   /** Adds at most `room` bytes, and stores the segment if that completes it. */
   async append(bytes: Buffer): Promise<void> {
     this.#received += bytes.copy(this.#bytes, this.#received)
+    this.#options.commits?.scan(this.#bytes.subarray(0, this.#received))
 
     // Storing the pieces again replaces those that are damaged. It fails if the server now has other WAL there, as
     // after a rollback of its disk.
@@ -64,7 +69,8 @@ export class SegmentWriter {
     }
     if (this.room > 0) return
 
-    await pushStreamedWal(this.#options.archive, [{ name: this.#name, bytes: this.#bytes }], this.#options)
+    const segment = { name: this.#name, bytes: this.#bytes, lastCommitAt: this.#options.commits?.lastCommitAt }
+    await pushStreamedWal(this.#options.archive, [segment], this.#options)
     this.#stored = this.#received
     if (this.pieceCount > 0) await deleteSupersededPieces(this.#options.archive, await this.#listFiles())
   }
@@ -82,6 +88,7 @@ export class SegmentWriter {
     const pieces = ranges.map(({ from, to }) => ({
       name: formatPieceName({ segment: this.#name, from, to }),
       bytes: this.#bytes.subarray(from, to),
+      lastCommitAt: to === this.#received ? this.#options.commits?.lastCommitAt : undefined,
     }))
     return pushStreamedWal(this.#options.archive, pieces, this.#options)
   }

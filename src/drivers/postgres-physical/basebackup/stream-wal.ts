@@ -13,6 +13,7 @@ import {
 } from '../../../core/wal/lsns.ts'
 import type { WalStreamRequest } from '../../../driver-kit/capabilities.ts'
 import { type Client, queryRow, queryValue, withClient } from '../../../postgres/connection/client.ts'
+import { CommitScanner } from '../../../postgres/replication/commit-scanner.ts'
 import { holdWal } from '../../../postgres/replication/stream-slot.ts'
 import { historyFileName } from '../../../postgres/replication/wal-files.ts'
 import {
@@ -181,7 +182,7 @@ async function streamSpan(
   const present = await identifySystem(sender)
   if (present.systemId !== server.systemId || present.timeline !== server.timeline) return false
 
-  const options = { ...job, ...server }
+  const options = { ...job, ...server, commits: new CommitScanner() }
   let number = from
   let writer = new SegmentWriter(options, { timeline, number })
   await writer.resume()

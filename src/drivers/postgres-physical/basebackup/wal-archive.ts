@@ -2,9 +2,17 @@
 import { mapConcurrently } from '../../../util/concurrency/parallel.ts'
 import { errors, ignoreErrorCodes } from '../../../core/errors.ts'
 import { parseDurationMs } from '../../../core/format.ts'
-import type { RecoveryWindows } from '../../../core/wal/pitr-plan.ts'
+import type { RecoveryWindow, RecoveryWindows } from '../../../core/wal/pitr-plan.ts'
 import type { Manifest } from '../../../core/records/schemas.ts'
-import { DEFAULT_SEGMENT_BYTES, parseSegmentName } from '../../../core/wal/lsns.ts'
+import {
+  DEFAULT_SEGMENT_BYTES,
+  parseLsn,
+  parseSegmentName,
+  segmentNameInHistory,
+  segmentNumberAt,
+  segmentNumberBefore,
+  type WalArchiveListing,
+} from '../../../core/wal/lsns.ts'
 import { planArchivePruning, type WalPrunePlan } from '../../../core/wal/wal-retention.ts'
 import { readWalWithFallback } from '../../../repository/try-repositories.ts'
 import {
@@ -32,7 +40,7 @@ import {
   type PhysicalBackup,
   pitrBaseFromManifest,
 } from '../pitr-bases.ts'
-import { readPieceChain } from '../../../repository/wal/pieces.ts'
+import { listPieceChain } from '../../../repository/wal/pieces.ts'
 
 type BasebackupSource = SourceContext<BasebackupConfig>
 
@@ -138,17 +146,51 @@ export async function readRecoverableWindows(
   )
 
   // A gap in a cached listing may have been filled since.
-  const read = async (from: FetchableWalArchive) =>
-    computeWindowsAcrossSystems(await readClusterHistories(from, manifests.flat()))
-  const first = await read({ ...archive, canUseCache })
-  const found = canUseCache && first.gaps.some(({ expired }) => !expired) ? await read(archive) : first
-
-  // In a replica repository, the listing has the time of the replication, which would overstate the window.
-  for (const { systemId, from, to } of archive.replicaRepository === undefined ? [] : found.windows) {
-    const whole = await findClusterWalRecord(archive, to.wal, systemId)
-    to.time = (whole ?? (await readPieceChain(archive, to.wal, systemId)).at(-1)?.record)?.archivedAt ?? from.time
+  const read = async (from: FetchableWalArchive) => {
+    const clusters = await readClusterHistories(from, manifests.flat())
+    return { clusters, found: computeWindowsAcrossSystems(clusters) }
   }
+  const first = await read({ ...archive, canUseCache })
+  const { clusters, found } =
+    canUseCache && first.found.gaps.some(({ expired }) => !expired) ? await read(archive) : first
+
+  // The listing has the time of an upload or of a replication, which would overstate the window.
+  if (source.config.wal.stream || archive.replicaRepository !== undefined)
+    await mapConcurrently(found.windows, async (window) => {
+      const cluster = clusters.find(({ systemId }) => systemId === window.systemId) as ClusterHistory
+      window.to.time = await readWindowEnd(archive, window, cluster.archive)
+    })
   return found
+}
+
+/**
+ * Returns the time of the last stored commit of a window, or its start if it has none. For WAL that was not streamed,
+ * returns the time at which it was archived.
+ */
+async function readWindowEnd(
+  archive: FetchableWalArchive,
+  { systemId, timeline, from, to }: RecoveryWindow,
+  listing: WalArchiveListing,
+): Promise<string> {
+  const readRecord = async (wal: string) => {
+    const whole = await findClusterWalRecord(archive, wal, systemId)
+    const piece = whole ? undefined : (await listPieceChain(archive, wal, systemId)).at(-1)
+    // A receiver may have replaced the pieces with the whole segment meanwhile.
+    const last = piece && (await findWalRecord(archive, parseWalName(piece.name)))
+    return whole ?? last ?? findClusterWalRecord(archive, wal, systemId)
+  }
+
+  // A receiver knows no commit from before it connected. The step doubles, because one transaction can fill many files.
+  const first = segmentNumberAt(parseLsn(from.lsn), listing.segmentBytes)
+  let number = segmentNumberBefore(parseLsn(to.lsn), listing.segmentBytes)
+  for (let step = 1; number >= first; number -= step, step *= 2) {
+    const wal = step === 1 ? to.wal : segmentNameInHistory(number, timeline, listing)
+    const record = await readRecord(wal).catch(ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY'))
+    if (!record || record.lastCommitAt === null) continue
+    const time = record.lastCommitAt ?? record.archivedAt
+    return Date.parse(time) > Date.parse(from.time) ? time : from.time
+  }
+  return from.time
 }
 
 /**

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import type { RecoveryWindows } from '../../../../src/core/wal/pitr-plan.ts'
+import type { HistoryWindow } from '../../../../src/restore/history/recovery-history.ts'
 import type { PointSummary } from '../../../../src/core/records/schemas.ts'
 import type { RunDescription } from '../../../../src/temporal/runs/describe.ts'
 import type { LastSwitch } from '../../../../src/monitoring/status/failover-groups.ts'
@@ -25,10 +25,8 @@ const point = {
 } as PointSummary
 const selected = { id: point.id, warnings: [] }
 const end = { lsn: '0/1', time: '2026-03-10T11:00:00Z' }
-const windows: RecoveryWindows = {
-  windows: [{ timeline: 1, from: { ...end, time: point.createdAt, label: 'x' }, to: { ...end, wal: 'x' } }],
-  gaps: [{ timeline: 1, afterWal: 'a', beforeWal: 'b', missing: 2 }],
-}
+const range = { from: { ...end, time: point.createdAt, label: 'x' }, to: { ...end, wal: 'x' } }
+const windows: HistoryWindow[] = [{ ...range, timeline: 1, completeAt: end.time, endReason: 'gap' }]
 
 describe('the restore page', () => {
   it('offers parts only if the driver supports them, and a target time only if there is WAL', () => {

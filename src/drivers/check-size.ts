@@ -1,25 +1,15 @@
 /** Compares the size of a new backup, and the rows of its tables, with the earlier backups of its source. */
-import type { Manifest, PointSummary, Repair, TableWatch } from '../../src/core/records/schemas.ts'
-import { listRepairs } from '../../src/core/points/repairs.ts'
-import {
-  checkShrink,
-  listComparableBackups,
-  type MeasuredPoint,
-  type TableFindings,
-} from '../../src/core/retention/shrink.ts'
-import { countRootRows, findRootTable } from '../../src/core/points/table-history.ts'
-import {
-  findAcceptedSize,
-  isRoutineDecline,
-  selectBaseline,
-  watchTables,
-} from '../../src/core/retention/table-shrinks.ts'
-import { ignoreErrorCodes } from '../../src/core/errors.ts'
-import type { Catalog } from '../../src/repository/catalog/catalog.ts'
-import { groupCounters } from '../../src/core/points/table-activity.ts'
-import { watchWrites } from '../../src/core/retention/table-changes.ts'
-import { isRegularBackup } from '../../src/core/points/ids.ts'
-import { omitWorkTables } from '../../src/postgres/backup/work-objects.ts'
+import type { Manifest, PointSummary, Repair, TableWatch } from '../core/records/schemas.ts'
+import { listRepairs } from '../core/points/repairs.ts'
+import { checkShrink, listComparableBackups, type MeasuredPoint, type TableFindings } from '../core/retention/shrink.ts'
+import { countRootRows, findRootTable } from '../core/points/table-history.ts'
+import { findAcceptedSize, isRoutineDecline, selectBaseline, watchTables } from '../core/retention/table-shrinks.ts'
+import { ignoreErrorCodes } from '../core/errors.ts'
+import type { Catalog } from '../repository/catalog/catalog.ts'
+import { groupCounters } from '../core/points/table-activity.ts'
+import { watchWrites } from '../core/retention/table-changes.ts'
+import { isRegularBackup } from '../core/points/ids.ts'
+import { omitWorkTables } from '../postgres/backup/work-objects.ts'
 
 type NewBackup = MeasuredPoint &
   Pick<Manifest, 'source' | 'content' | 'versions'> &

@@ -1,0 +1,130 @@
+/** Adds the history of each source to its status, and describes it in one line. */
+import { getSourceConfig } from '../../config/lookup.ts'
+import type { Config } from '../../config/schema.ts'
+import { formatWalSourceAdvice, proposeWalSource } from '../../config/wal-source.ts'
+import { formatShortList } from '../../core/format.ts'
+import { getWindowEnd, getWindowStart } from '../../core/wal/pitr-plan.ts'
+import { getTraits } from '../../drivers/registry.ts'
+import { findClusterChange } from '../../restore/history/choose-route.ts'
+import {
+  buildHistory,
+  estimateWalLoss,
+  findLastWindow,
+  type HistoryInput,
+  type HistoryWindow,
+  type RecoveryHistory,
+} from '../../restore/history/recovery-history.ts'
+import type { SourceFacts } from './overview.ts'
+import { findDrop } from './read-history.ts'
+
+/**
+ * Returns the facts with the history of their source. A database gets the loss and the restore time of its server's
+ * WAL, if that would lose less than its dumps.
+ *
+ * @param inputs - The recovery points and the WAL of every source, by name.
+ * @param now - The current time in epoch milliseconds.
+ */
+export async function addHistory(
+  config: Config,
+  facts: SourceFacts,
+  inputs: ReadonlyMap<string, HistoryInput>,
+  now: number,
+): Promise<SourceFacts> {
+  const { source, lossSeconds, defaultLossSeconds } = facts
+  const own = inputs.get(source) as HistoryInput
+  const server = inputs.get(getTraits(getSourceConfig(config, source)).walSource ?? '')
+  const linked = server && { server, wal: server.wal, problem: server.problem, dropped: findDrop(config, source) }
+  const history = buildHistory({ ...own, ...linked })
+  const proposed = await proposeWalSource(config, source)
+  const described = {
+    ...facts,
+    history: summarizeHistory(history),
+    walSourceAdvice: proposed && formatWalSourceAdvice(config, source, proposed),
+  }
+
+  // The figures of a physical source include its WAL already, but not the damage that a replay has proven.
+  const walLoss = estimateWalLoss(history, now)
+  if (walLoss === undefined) return described
+  if (!server) {
+    const isDamaged = findLastWindow(history.windows)?.endReason === 'damage'
+    return isDamaged ? { ...described, lossSeconds: walLoss, defaultLossSeconds: walLoss } : described
+  }
+  if (walLoss >= (lossSeconds ?? Number.POSITIVE_INFINITY)) return described
+  return {
+    ...described,
+    lossSeconds: walLoss,
+    defaultLossSeconds: Math.min(walLoss, defaultLossSeconds ?? walLoss),
+    restoreSeconds: history.walSeconds,
+  }
+}
+
+/** The history of a source, as the status shows it. */
+export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'replayed' | 'problem'> {
+  windows: (Pick<HistoryWindow, 'systemId' | 'timeline' | 'endReason' | 'completeAt'> & { from: string; to: string })[]
+  /** Set if the database exists in a new cluster. `earlierEnd` is the last moment of the earlier one. */
+  newCluster?: { systemId: string; earlierEnd: string }
+}
+
+/** Returns the summary of a history, or undefined for a source that has no WAL. */
+function summarizeHistory(history: RecoveryHistory): HistorySummary | undefined {
+  const { walSource, replayed, problem, windows } = history
+  if (walSource === undefined && windows.length === 0) return undefined
+  const change = findClusterChange(history)
+  return {
+    ...{ walSource, replayed, problem },
+    windows: listCurrentWindows(windows).map((window) => {
+      const { systemId, timeline, endReason, completeAt, to } = window
+      return { systemId, timeline, from: getWindowStart(window), to: to.time, endReason, completeAt }
+    }),
+    newCluster: change && { systemId: change.current.systemId, earlierEnd: change.earlier.time },
+  }
+}
+
+/** Omits a window that a later timeline covers, and puts the last one at the end. */
+function listCurrentWindows(windows: readonly HistoryWindow[]): HistoryWindow[] {
+  const last = findLastWindow(windows)
+  const isCovered = (window: HistoryWindow) =>
+    windows.some(
+      (other) =>
+        other.systemId === window.systemId &&
+        other.timeline > window.timeline &&
+        Date.parse(other.from.time) <= Date.parse(window.from.time) &&
+        Date.parse(window.from.time) <= getWindowEnd(other),
+    )
+  return [...windows.filter((window) => window !== last && !isCovered(window)), ...(last ? [last] : [])]
+}
+
+const END_LABELS: Record<HistoryWindow['endReason'], string> = {
+  'last-commit': '',
+  gap: ' (then a gap)',
+  damage: ' (then damaged WAL)',
+  replaced: ' (then another timeline)',
+  drop: ' (then dropped)',
+}
+const MAX_WINDOWS_SHOWN = 3
+
+/**
+ * Describes the windows of a source in one phrase, like `any second from … to …; WAL replayed up to …`.
+ *
+ * @param formatTime - Formats a time in ISO 8601.
+ */
+export function formatHistory(summary: HistorySummary, formatTime: (time: string) => string): string {
+  const { windows, replayed, problem } = summary
+  const last = windows.at(-1)
+  if (!last) return problem ? 'unknown, because the WAL cannot be read' : 'only its backups: no base backup has its WAL'
+
+  const ranges = windows.map(({ from, to, endReason, systemId }, index) => {
+    const label = (windows[index + 1] ?? last).systemId === systemId ? END_LABELS[endReason] : ' (then a new cluster)'
+    return `from ${formatTime(from)} to ${formatTime(to)}${label}`
+  })
+  const hidden = ranges.length > MAX_WINDOWS_SHOWN ? [`${ranges.length - MAX_WINDOWS_SHOWN} earlier windows`] : []
+  const tested = replayed.findLast(({ to }) => Date.parse(to) > Date.parse(windows[0]?.from ?? ''))
+  const verification = tested
+    ? `WAL replayed from ${formatTime(tested.from)} to ${formatTime(tested.to)}, the rest only stored`
+    : 'WAL stored, but not replayed yet'
+  return `any second ${[...ranges.slice(-MAX_WINDOWS_SHOWN), ...hidden].join(', and ')}; ${verification}`
+}
+
+/** Says that sources lack the setting `walSource`, as a sentence without a final period. */
+export const describeUnlinked = (sources: readonly string[]): string =>
+  `Restores of ${formatShortList(sources)} use only dumps, although the WAL of a server at that address is stored`

@@ -1,0 +1,146 @@
+/** Chooses between a recovery point and the WAL, for a requested time and by default. Performs no I/O. */
+import type { ClusterChange } from '../../contract/wal-recovery.ts'
+import { hasErrorCode } from '../../core/errors.ts'
+import { isAbandonedPoint } from '../../core/points/forked-history.ts'
+import { isRegularBackup } from '../../core/points/ids.ts'
+import { listRepairs } from '../../core/points/repairs.ts'
+import { choosePointAt, findNewestPoint } from '../../core/points/selection-rules.ts'
+import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
+import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
+import { findLastWindow, type HistoryWindow, isOfCluster, type RecoveryHistory } from './recovery-history.ts'
+
+/** The way to a moment. It has a `window` if WAL is replayed. */
+export interface RecoveryRoute {
+  window?: HistoryWindow
+  /** The last regular recovery point before the moment. Without `window`, it is restored. */
+  point?: PointSummary
+  /** The time (ISO 8601) up to which the result is known to have every write. */
+  dataTime: string
+  /** From `dataTime` to the moment. */
+  lostSeconds: number
+  /** True if a verification has restored the recovery point, or has replayed the WAL up to `dataTime`. */
+  isVerified: boolean
+  /** The estimated duration, if earlier runs show it. */
+  seconds?: number
+  /** Says why the WAL does not lead to the moment, if it should. */
+  shortfall?: string
+}
+
+const END_REASONS: Record<HistoryWindow['endReason'], (end: string) => string> = {
+  'last-commit': (end) => `its last stored commit is from ${end}`,
+  gap: (end) => `it has a gap after ${end}`,
+  damage: (end) => `it is damaged after ${end}`,
+  replaced: (end) => `it ends at ${end}, on a timeline that another one has replaced`,
+  drop: (end) => `the database was dropped or renamed after ${end}`,
+}
+
+/** Returns the reason why a window ends, as a clause about the WAL. */
+export const describeWindowEnd = ({ endReason, to }: HistoryWindow): string => END_REASONS[endReason](to.time)
+
+/**
+ * Returns the route that leads closest to `time` (ISO 8601) without passing it, or undefined if there is none.
+ *
+ * @param timeline - Considers only the WAL of this timeline.
+ */
+export function chooseRoute(history: RecoveryHistory, time: string, timeline?: number): RecoveryRoute | undefined {
+  const at = Date.parse(time)
+  const point = findPointBefore(history.points, at)
+  const windows = history.windows.filter((window) => window.timeline === (timeline ?? window.timeline))
+  const begun = windows.filter(({ from }) => Date.parse(from.time) <= at)
+  const window = begun.findLast((candidate) => at <= getWindowEnd(candidate)) ?? findLastWindow(begun)
+  const reach = (dataTime: number) => ({
+    dataTime: new Date(dataTime).toISOString(),
+    lostSeconds: (at - dataTime) / 1000,
+  })
+
+  const walTime = window ? Math.min(at, Date.parse(window.completeAt)) : 0
+  const pointTime = point ? Date.parse(getDataTime(point)) : 0
+  if (window && walTime >= pointTime) {
+    const lastCommit = Math.min(at, getWindowEnd(window))
+    return {
+      ...{ window, point, ...reach(walTime), seconds: history.walSeconds },
+      isVerified: history.replayed.some(
+        ({ from, to }) => Date.parse(from) <= lastCommit && lastCommit <= Date.parse(to),
+      ),
+      shortfall: walTime < at ? describeWindowEnd(window) : undefined,
+    }
+  }
+  if (!point) return undefined
+
+  // It is normal that the oldest backups precede the WAL, and that the newest one follows the last commit.
+  const isExpected = window ? window.endReason === 'last-commit' : windows.length > 0
+  const reason = window ? describeWindowEnd(window) : 'no base backup of this database has its WAL'
+  const hasWal = history.walSource !== undefined || windows.length > 0
+  const shortfall = history.problem ?? (hasWal && !isExpected ? reason : undefined)
+  return { point, ...reach(pointTime), isVerified: point.verified, seconds: history.pointSeconds, shortfall }
+}
+
+function findPointBefore(points: readonly PointSummary[], at: number): PointSummary | undefined {
+  try {
+    const { id } = choosePointAt(points, new Date(Math.min(at, Date.now())).toISOString())
+    return points.find((point) => point.id === id)
+  } catch (error) {
+    if (hasErrorCode(error, 'TARGET_OUT_OF_RANGE', 'NOT_FOUND')) return undefined
+    throw error
+  }
+}
+
+/** The state of a database's server. With `unknown`, it answers but refuses the login, or was not asked. */
+export interface LiveDatabase {
+  state: 'exists' | 'missing' | 'unreachable' | 'unknown'
+  systemId?: string
+}
+
+/**
+ * Returns the change of cluster after which the default of a restore is unclear: the new cluster may continue the data,
+ * as after `pg_upgrade`, or be empty by mistake. A restore in place, an accepted shrink or a takeover decides that.
+ */
+export function findClusterChange(
+  { points, windows, walSource }: RecoveryHistory,
+  live: LiveDatabase = { state: 'unknown' },
+): ClusterChange | undefined {
+  const dumps = points.filter((point) => isRegularBackup(point) && !isAbandonedPoint(point))
+  const newest = findNewestPoint(dumps)
+  const systemId = (live.state === 'exists' ? live.systemId : undefined) ?? newest?.position?.systemId
+  const earlier = findLastWindow(windows.filter((window) => (window.systemId ?? systemId) !== systemId))
+  if (walSource === undefined || systemId === undefined || !earlier) return undefined
+
+  const isLater = (time: string | undefined) => Date.parse(time ?? '') > getWindowEnd(earlier)
+  const lastOfEarlier = findNewestPoint(dumps.filter((dump) => isOfCluster(dump, earlier.systemId)))
+  const isDecided =
+    listRepairs(points).some(({ at, tables }) => isLater(at) && !tables) ||
+    dumps.some(({ kind, createdAt, shrinkAcceptedUpTo }) =>
+      isLater(kind === 'post_restore' ? createdAt : shrinkAcceptedUpTo),
+    ) ||
+    (newest?.takeover ?? 0) > (lastOfEarlier?.takeover ?? 0)
+  const point = findNewestPoint(dumps.filter(({ position }) => position?.systemId === systemId))
+  if (isDecided) return undefined
+  const current = { systemId, id: point?.id, time: point && getDataTime(point) }
+  return { earlier: { systemId: earlier.systemId, time: earlier.to.time }, current }
+}
+
+/** The route of a restore that names neither a time nor a recovery point. */
+export type DefaultRoute =
+  /** `newerWal` is set if the WAL has commits after the newest dump. Both times are ISO 8601. */
+  | { kind: 'dump'; newerWal?: { dumpTime: string; lastCommit: string } }
+  | { kind: 'wal'; cause: 'dropped' | 'server-lost' }
+  | { kind: 'ambiguous'; change: ClusterChange }
+
+/**
+ * Chooses the default route of a database with `walSource`. A database that is gone gets its last commit. For one that
+ * still exists, the last commit would repeat the mistake that the restore is to repair.
+ */
+export function chooseDefaultRoute(history: RecoveryHistory, live: LiveDatabase): DefaultRoute {
+  const change = findClusterChange(history, live)
+  if (change) return { kind: 'ambiguous', change }
+
+  const last = findLastWindow(history.windows)
+  const isSameCluster = (live.systemId ?? last?.systemId) === last?.systemId
+  if (live.state === 'missing') return { kind: 'wal', cause: isSameCluster ? 'dropped' : 'server-lost' }
+  if (live.state !== 'exists' && last?.endReason === 'drop') return { kind: 'wal', cause: 'dropped' }
+  if (live.state === 'unreachable') return { kind: 'wal', cause: 'server-lost' }
+
+  const dump = findNewestPoint(history.points)
+  const isNewer = dump && last && getWindowEnd(last) > Date.parse(getDataTime(dump))
+  return { kind: 'dump', newerWal: isNewer ? { dumpTime: getDataTime(dump), lastCommit: last.to.time } : undefined }
+}

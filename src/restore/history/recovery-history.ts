@@ -1,0 +1,216 @@
+/**
+ * Combines the backups of a source with the WAL of its server. The status, the page, MCP, drills and every kind of
+ * restore take the recoverable moments from {@link buildHistory}. Performs no I/O.
+ */
+import { findCompleteTime, type ObservedWindows } from '../../contract/recovery-windows.ts'
+import { isRegularBackup } from '../../core/points/ids.ts'
+import { findNewestVerified, newestFirst } from '../../core/points/selection-rules.ts'
+import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
+import { getWindowEnd, type RecoveryWindow } from '../../core/wal/pitr-plan.ts'
+
+/** A range in which WAL recovers every moment of a source. All times are ISO 8601. */
+export interface HistoryWindow extends RecoveryWindow {
+  /** No commit before this time is missing. It is later than `to.time` if the server is known to have been idle. */
+  completeAt: string
+  /**
+   * Why the window ends:
+   * - `last-commit`: no later WAL of this cluster is stored.
+   * - `gap`: the following WAL is missing.
+   * - `damage`: the following WAL has failed a replay.
+   * - `replaced`: a failover or a restore has started another timeline.
+   * - `drop`: the database was dropped or renamed, soon after `to.time`.
+   */
+  endReason: 'last-commit' | 'gap' | 'damage' | 'replaced' | 'drop'
+  /** With `drop`: a time at which the database was already gone. */
+  droppedBy?: string
+  /** The OID that the database had, if a backup has recorded it. */
+  oid?: number
+}
+
+/** The recoverable moments of a source. */
+export interface RecoveryHistory {
+  source: string
+  /** The source's own recovery points. */
+  points: readonly PointSummary[]
+  /** Set for a database whose WAL another source has. */
+  walSource?: string
+  /** The base backups from which the WAL is replayed. */
+  bases: readonly PointSummary[]
+  /** Sorted by their ends. */
+  windows: HistoryWindow[]
+  /** The periods (ISO 8601) whose WAL has passed a replay. Any other WAL is only stored. */
+  replayed: { from: string; to: string }[]
+  /** The reason why the WAL cannot be read. */
+  problem?: string
+  /** How long the test restore of a recovery point took. `walSeconds` estimates a recovery from the WAL. */
+  pointSeconds?: number
+  walSeconds?: number
+}
+
+/** What is known about a source and its WAL. */
+export interface HistoryInput extends Pick<RecoveryHistory, 'source' | 'points' | 'problem' | 'pointSeconds'> {
+  wal?: ObservedWindows
+  /** The source that has the WAL, if it is another one. `pointSeconds` is the time of its last test restore. */
+  server?: { source: string; points: readonly PointSummary[]; pointSeconds?: number }
+  /** Set if the server has answered without the database at the time `at`, and last with it at `lastSeenAt`. */
+  dropped?: { at: string; lastSeenAt?: string }
+}
+
+const toIso = (ms: number): string => new Date(ms).toISOString()
+
+/** Returns true unless a backup is known to be of another cluster. */
+export const isOfCluster = ({ position }: PointSummary, systemId: string | undefined): boolean =>
+  !position || !systemId || position.systemId === systemId
+
+/**
+ * Returns the moments to which a source can be recovered. A gap, proven damage, and the time before a database existed
+ * or after it was dropped are outside its windows.
+ */
+export function buildHistory(input: HistoryInput): RecoveryHistory {
+  const { source, points, wal, server, problem, pointSeconds } = input
+  const bases = server?.points ?? points
+  const ofServer = wal ? listServerWindows(wal).flatMap((window) => omitDamage(window, bases)) : []
+  const windows = server ? ofServer.flatMap((window) => limitToDatabase(window, input)) : ofServer
+  return {
+    ...{ source, points, walSource: server?.source, bases, problem, pointSeconds },
+    windows: windows.sort((a, b) => getWindowEnd(a) - getWindowEnd(b) || a.timeline - b.timeline),
+    replayed: listReplayedPeriods(bases),
+    walSeconds: estimateWalSeconds(input),
+  }
+}
+
+function listServerWindows(wal: ObservedWindows): HistoryWindow[] {
+  const { windows, gaps, newestTimeline } = wal
+  return windows
+    .filter(({ isBackupOnly }) => !isBackupOnly)
+    .map((window) => {
+      const isReplaced = [...windows, ...(newestTimeline ? [newestTimeline] : [])].some(
+        ({ systemId, timeline }) => systemId === window.systemId && timeline > window.timeline,
+      )
+      const hasGap = gaps.some(({ afterWal }) => afterWal === window.to.wal)
+      return {
+        ...window,
+        to: { ...window.to, time: toIso(getWindowEnd(window)) },
+        completeAt: toIso(Math.max(getWindowEnd(window), findCompleteTime(wal, window))),
+        endReason: isReplaced || window.replacedAt ? 'replaced' : hasGap ? 'gap' : 'last-commit',
+      }
+    })
+}
+
+/** Returns the part of a window between two times (epoch milliseconds), if any. `end` applies if it is cut short. */
+function clip(window: HistoryWindow, from: number, to: number, end: Partial<HistoryWindow> = {}): HistoryWindow[] {
+  const completeAt = Date.parse(window.completeAt)
+  const start = Math.max(from, Date.parse(window.from.time))
+  // Without a later commit, the state of the last one lasts until `completeAt`.
+  if (start > Math.min(to, completeAt)) return []
+  const last = Math.max(start, Math.min(to, getWindowEnd(window)))
+  const times = { from: { ...window.from, time: toIso(start) }, to: { ...window.to, time: toIso(last) } }
+  return [{ ...window, ...times, ...(to <= completeAt && { ...end, completeAt: toIso(to) }) }]
+}
+
+/** Removes the time from proven damage up to the next base backup. */
+function omitDamage(window: HistoryWindow, bases: readonly PointSummary[]): HistoryWindow[] {
+  let parts = [window]
+  for (const base of bases.filter((point) => isOfCluster(point, window.systemId))) {
+    const damagedAfter = Date.parse(base.walReplay?.damagedAfter ?? '')
+    if (Number.isNaN(damagedAfter)) continue
+    const later = bases.map(({ completedAt }) => Date.parse(completedAt)).filter((at) => at > damagedAfter)
+    parts = parts.flatMap((part) => [
+      ...clip(part, 0, damagedAfter, { endReason: 'damage' }),
+      ...clip(part, Math.min(...later), Number.POSITIVE_INFINITY),
+    ])
+  }
+  return parts
+}
+
+/** Returns the name of the database, as its newest dump has recorded it. */
+export const findDatabaseName = (dumps: readonly PointSummary[]): string | undefined =>
+  dumps.toSorted(newestFirst).find(({ databases }) => databases)?.databases?.[0]?.name
+
+/** An observation of a cluster at the time `at` (epoch milliseconds). */
+type Sighting = { at: number; exists: boolean; oid?: number }
+
+/** Returns the parts of a server's window in which the database is known to have existed. */
+function limitToDatabase(window: HistoryWindow, input: HistoryInput): HistoryWindow[] {
+  const parts: HistoryWindow[] = []
+  let seen: Sighting[] = []
+  const close = (droppedBy?: number) => {
+    const [first, last] = [seen[0], seen.at(-1)]
+    if (!first || !last) return
+    const oid = seen.findLast((sighting) => sighting.oid !== undefined)?.oid
+    const end = droppedBy === undefined ? undefined : ({ endReason: 'drop', droppedBy: toIso(droppedBy) } as const)
+    // The drop is a commit itself, so the database may have been seen after the last commit before it.
+    parts.push(...clip({ ...window, oid }, first.at, end ? last.at : Number.POSITIVE_INFINITY, end))
+    seen = []
+  }
+  for (const sighting of listSightings(window.systemId, input).sort((a, b) => a.at - b.at))
+    if (sighting.exists) seen.push(sighting)
+    else close(sighting.at)
+  close()
+  return parts
+}
+
+function listSightings(systemId: string | undefined, { points, server, dropped, wal }: HistoryInput): Sighting[] {
+  const name = findDatabaseName(points)
+  const dumps = points.filter((point) => point.kind !== 'recovered' && isOfCluster(point, systemId))
+  const sightings: Sighting[] = dumps.map((dump) => ({
+    at: Date.parse(getDataTime(dump)),
+    exists: true,
+    oid: dump.databases?.[0]?.oid,
+  }))
+  for (const base of server?.points ?? []) {
+    if (!base.databases || name === undefined || !isOfCluster(base, systemId)) continue
+    const found = base.databases.find((database) => database.name === name)
+    sightings.push({ at: Date.parse(base.completedAt), exists: found !== undefined, oid: found?.oid })
+  }
+
+  // A new cluster at the same address lacks the database too, although nobody has dropped it.
+  const newestCluster = wal?.clusterWithoutBackup ?? wal?.windows.at(-1)?.systemId
+  if (!dropped || systemId !== newestCluster || !sightings.some(({ exists }) => exists)) return sightings
+  const lastSeen = dropped.lastSeenAt === undefined ? [] : [{ at: Date.parse(dropped.lastSeenAt), exists: true }]
+  return [...sightings, ...lastSeen, { at: Date.parse(dropped.at), exists: false }]
+}
+
+function listReplayedPeriods(bases: readonly PointSummary[]): RecoveryHistory['replayed'] {
+  const periods = bases
+    .flatMap(({ walReplay, completedAt }) => (walReplay?.ok ? { from: walReplay.since, to: completedAt } : []))
+    .sort((a, b) => Date.parse(a.from) - Date.parse(b.from))
+  const merged: RecoveryHistory['replayed'] = []
+  for (const period of periods) {
+    const last = merged.at(-1)
+    if (!last || Date.parse(period.from) > Date.parse(last.to)) merged.push(period)
+    else if (Date.parse(period.to) > Date.parse(last.to)) last.to = period.to
+  }
+  return merged
+}
+
+/** A database is recovered in three steps: the replay of its server, a dump, and the load of that dump. */
+function estimateWalSeconds({ points, pointSeconds, server }: HistoryInput): number | undefined {
+  const replay = (server?.points ?? points).toSorted(newestFirst).find(({ walReplay }) => walReplay?.ok)?.walReplay
+  const replaySeconds = replay?.seconds ?? (server ? server.pointSeconds : pointSeconds)
+  if (!server) return replaySeconds
+
+  // A delta takes less time than the whole dump of a recovery.
+  const dump = points.toSorted(newestFirst).find((point) => isRegularBackup(point) && point.parents.length === 0)
+  if (!dump || replaySeconds === undefined || pointSeconds === undefined) return undefined
+  return replaySeconds + (Date.parse(dump.completedAt) - Date.parse(dump.createdAt)) / 1000 + pointSeconds
+}
+
+/**
+ * Returns the seconds of writes that a recovery from the WAL would lose if the server failed at `now` (epoch
+ * milliseconds). Returns undefined without a window, or without a verified base backup of its cluster.
+ */
+export function estimateWalLoss({ windows, bases }: RecoveryHistory, now: number): number | undefined {
+  const last = findLastWindow(windows)
+  if (!last || !findNewestVerified(bases.filter((base) => isOfCluster(base, last.systemId)))) return undefined
+  return Math.max(0, now - Date.parse(last.completeAt)) / 1000
+}
+
+/**
+ * Returns the window that has the last state of the source, among sorted `windows`. An old primary can write for longer
+ * than the timeline that has replaced it.
+ */
+export function findLastWindow(windows: readonly HistoryWindow[]): HistoryWindow | undefined {
+  const ofCluster = windows.filter(({ systemId }) => systemId === windows.at(-1)?.systemId)
+  return ofCluster.toSorted((a, b) => a.timeline - b.timeline).at(-1)
+}
