@@ -73,7 +73,7 @@ export const checkRepository = defineWorkflow('checkRepository', {
 
 function adviseOnDamage({ repository, damaged }: RepositoryCheck, isRepair: boolean | undefined): string {
   const repair = formatRepairCommand(repository)
-  if (!isRepair) return `repair it from a replica: ${repair}`
+  if (!isRepair) return `repair it from a replica: ${repair}\nwithout a replica, see ${UNREPAIRED_DAMAGE_GUIDE}`
   return damaged.every(({ damage }) => damage.every(isBeyondRepair))
     ? `take a new backup, and see ${UNREPAIRED_DAMAGE_GUIDE}`
     : `delete nothing, because an intact copy may exist. Once the other repositories can be read: ${repair}`

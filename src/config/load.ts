@@ -4,6 +4,7 @@ import { type Document, LineCounter, parseDocument } from 'yaml'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { isAccessiblePath } from '../util/filesystem/missing-files.ts'
 import { explainIssue } from './error-messages.ts'
+import { getTraits } from '../drivers/registry.ts'
 import { validateSemantics } from './validate.ts'
 import { type ConfigProblem, findLine, formatConfigPath, type LocatedProblem } from './locate-problems.ts'
 import { DEFAULT_CONFIG_FILE, readConfigFile } from './read-file.ts'
@@ -53,11 +54,32 @@ function parseAndValidate(
   const { success, data, error } = configSchema.safeParse(value)
   const problems: ConfigProblem[] = (error?.issues ?? []).flatMap((issue) => explainIssue(issue, value))
   validateSemantics(value, (path, message) => problems.push({ path, message }))
-  if (success) problems.push(...findUnknownCommands(data), ...findBastionsInGroups(data))
+  if (success)
+    problems.push(...findUnknownCommands(data), ...findBastionsInGroups(data), ...findInvalidWalSources(data))
   const locate = (all: ConfigProblem[]) =>
     all.map((problem) => ({ ...problem, line: findLine(document, problem.path, lines) }))
   if (success && problems.length === 0) return { config: data, locate }
   throw invalidConfigError(file, locate(problems))
+}
+
+/** Reports each `walSource` that names no source with archived WAL. */
+function findInvalidWalSources({ sources }: Config): ConfigProblem[] {
+  const valid = Object.entries(sources).flatMap(([name, source]) => (getTraits(source).archivesWal ? name : []))
+  const advice = valid.length > 0 ? `write ${valid.join(' or ')}` : 'add one, or remove the line'
+  const check = (path: string[], walSource: string | undefined) =>
+    walSource === undefined || valid.includes(walSource)
+      ? []
+      : { path: [...path, 'walSource'], message: `"${walSource}" is not a postgres-physical source: ${advice}` }
+
+  return Object.entries(sources).flatMap(([name, source]) => {
+    const overrides = Object.entries(('allDatabases' in source && source.allDatabases?.settings) || {})
+    return [
+      check(['sources', name], getTraits(source).walSource),
+      ...overrides.map(([database, { walSource }]) =>
+        check(['sources', name, 'allDatabases', 'settings', database], walSource),
+      ),
+    ].flat()
+  })
 }
 
 /** Reports each `${command:NAME}` that `secretCommands` does not declare. */

@@ -117,8 +117,6 @@ function checkSource(key: string, source: Fields, sections: Fields, report: Repo
   checkReference(['group'], source.group, 'failover group', failoverGroups, report)
   checkReference(['wal', 'archive'], asFields(source.wal).archive, 'archive', archives, report)
   checkReferences(['wal', 'previousArchives'], asFields(source.wal).previousArchives, 'archive', archives, report)
-  const archiving = asEntries(sections.sources).filter(([, { driver }]) => driver === 'postgres-physical')
-  checkReference(['walSource'], source.walSource, 'physical source', Object.fromEntries(archiving), report)
   for (const [name, schedule] of asEntries(source.schedules)) checkSchedule(['schedules', name], schedule, report)
   for (const depth of ['read', 'restore'])
     checkSyntax(['verify', depth], asFields(source.verify)[depth], parseCalendar, report)

@@ -39,6 +39,7 @@ export function* repositoryReasons({
         text: `The repository ${name} is above its warning limit`,
       } as const
   }
+  const isAlone = repositories.length === 1 && Object.keys(unreachable).length === 0
   for (const { repository: subject, points, keys, isBeyondRepair } of damage)
     yield {
       subject,
@@ -48,11 +49,13 @@ export function* repositoryReasons({
       detail: [
         points.length > 0 && `They affect ${formatTruncatedList(points, ', ')}`,
         formatRecords(keys),
-        isBeyondRepair && `A repair has failed. Follow ${UNREPAIRED_DAMAGE_GUIDE}, and check again`,
+        (isBeyondRepair || isAlone) &&
+          `${isAlone ? 'No other repository has a copy' : 'A repair has failed'}. Follow ${UNREPAIRED_DAMAGE_GUIDE}, and check again`,
       ]
         .filter(Boolean)
         .join('. '),
-      command: isBeyondRepair ? `holdfast repository check ${subject} --read none` : formatRepairCommand(subject),
+      command:
+        isBeyondRepair || isAlone ? `holdfast repository check ${subject} --read none` : formatRepairCommand(subject),
     } as const
 
   const { newer, untrusted } = Object.groupBy(problems, ({ code }) =>

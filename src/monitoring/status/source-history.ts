@@ -14,7 +14,7 @@ import {
   type HistoryWindow,
   type RecoveryHistory,
 } from '../../restore/history/recovery-history.ts'
-import type { SourceFacts } from './overview.ts'
+import type { SourceStatus } from './recovery-objectives.ts'
 import { findDrop } from './read-history.ts'
 
 /**
@@ -24,12 +24,12 @@ import { findDrop } from './read-history.ts'
  * @param inputs - The recovery points and the WAL of every source, by name.
  * @param now - The current time in epoch milliseconds.
  */
-export async function addHistory(
+export async function addHistory<Facts extends SourceStatus>(
   config: Config,
-  facts: SourceFacts,
+  facts: Facts,
   inputs: ReadonlyMap<string, HistoryInput>,
   now: number,
-): Promise<SourceFacts> {
+): Promise<Facts & { history?: HistorySummary; walSourceAdvice?: string }> {
   const { source, lossSeconds, defaultLossSeconds } = facts
   const own = inputs.get(source) as HistoryInput
   const server = inputs.get(getTraits(getSourceConfig(config, source)).walSource ?? '')

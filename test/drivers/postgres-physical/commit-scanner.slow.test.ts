@@ -6,7 +6,7 @@ import { createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { CommitScanner } from '../../../src/postgres/replication/commit-scanner.ts'
 import { run } from '../../../src/util/process/run.ts'
 
-it.each([undefined, 18])(
+it.each([undefined, 18] as const)(
   'finds each commit of PostgreSQL %s, wherever the stream is cut',
   { timeout: 120_000 },
   async (version) => {
