@@ -53,7 +53,7 @@ export interface DatabaseInfo extends RecordedDatabase {
 export function readDatabaseInfo(on: Client | string): Promise<DatabaseInfo> {
   return queryRow(
     on,
-    `select d.datname as name, d.oid::float8 as oid, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
+    `select d.datname as name, d.oid, pg_get_userbyid(d.datdba) as owner, pg_encoding_to_char(d.encoding) as encoding, d.datcollate as collate, d.datctype as ctype,
        coalesce(to_jsonb(d) ->> 'datlocprovider', 'c') as provider, coalesce(to_jsonb(d) ->> 'daticulocale', to_jsonb(d) ->> 'datlocale') as "icuLocale", to_jsonb(d) ->> 'daticurules' as "icuRules",
        to_jsonb(d) ->> 'datcollversion' as "collationVersion", pg_database_size(d.oid)::float8 as bytes,
        (select substr(setting, length('search_path=') + 1) from pg_db_role_setting, unnest(setconfig) setting

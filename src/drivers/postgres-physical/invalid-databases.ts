@@ -41,5 +41,5 @@ export const listInvalidDatabaseWarnings = async (target: Client | string): Prom
 export const listValidDatabases = (connection: string): Promise<{ name: string; oid: number }[]> =>
   queryRows(
     connection,
-    'select d.datname::text as name, d.oid::float8 as oid from pg_database d where d.datconnlimit <> -2 order by 1',
+    'select d.datname::text as name, d.oid from pg_database d where d.datconnlimit <> -2 order by 1',
   )

@@ -100,7 +100,7 @@ async function resolveDatabaseName({ config }: ReplayJob, { source, name }: Repl
   return dbname
 }
 
-const FIND_DATABASE_SQL = `select d.datname::text as name, d.oid::float8 as oid, d.datconnlimit = -2 as "isInvalid"
+const FIND_DATABASE_SQL = `select d.datname::text as name, d.oid, d.datconnlimit = -2 as "isInvalid"
   from pg_database d where d.datname = $1 or d.oid = $2 order by d.datname = $1 desc`
 
 /** Returns the database of a plan in a replayed server, also if it has another name there, or is being dropped. */
