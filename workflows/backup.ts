@@ -339,7 +339,9 @@ async function verify(
         }),
       )
       .catch(
-        tolerate(({ code, message }) => {
+        tolerate(({ code, message, details }) => {
+          // The replay of the earlier WAL has failed, which this backup does not need.
+          if (details.isPointVerified) return void run.warn('wal-missing', message)
           const isUnverifiable = code === 'NOT_VERIFIABLE'
           isComplete = false
           ok &&= isUnverifiable

@@ -4,20 +4,23 @@ import type { ParsedInput } from '../src/contract/inputs.ts'
 import type { VerificationResult } from '../src/contract/results.ts'
 import { isRestoreDepth, type VerificationDepth } from '../src/core/points/verification-depths.ts'
 import { fillKnownNames, doubleQuote, formatAcceptHint } from '../src/core/shell.ts'
-import { ERRORS } from '../src/core/errors.ts'
+import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
+import { formatReplayAdvice, formatWalReplay } from '../src/core/wal/wal-replay.ts'
 import { findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord, getStartedBy } from './lib/audit.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
-import { rootFailure, workflowFailure } from './lib/failure.ts'
+import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 import { requireNamedPoint, resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
 /**
  * Verifies a recovery point and records the result. At the depths `restore` and `full`, the recovery point is restored
- * to an isolated scratch instance. That instance is removed afterwards unless `keep` is set.
+ * to an isolated scratch instance. That instance is removed afterwards unless `keep` is set. For a base backup, the
+ * archived WAL is then replayed as well.
  *
- * @throws VERIFY_FAILED if a check fails.
+ * @throws VERIFY_FAILED if a check or the replay fails. After any failure of the replay, the error has the detail
+ *   `isPointVerified`.
  */
 export const verifyRestore = defineWorkflow('verifyRestore', {
   kind: ({ depth }) => depth,
@@ -71,16 +74,52 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
     }
   }
   const point = { source, id, repository: selected.repository, isFixed: input.repository !== undefined }
-  const { result, repository } = await run.step(
-    'verifyPoint',
-    () => withReplicaFallback(run, point, verifyIn, findRepositoryDamage),
-    {
-      detail: id,
-    },
-  )
+  const {
+    result: { walBackupKind, ...result },
+    repository,
+  } = await run.step('verifyPoint', () => withReplicaFallback(run, point, verifyIn, findRepositoryDamage), {
+    detail: id,
+  })
   run.setStep('verifyPoint', result.ok ? 'done' : 'failed', `${result.passed} of ${result.checks} checks`)
   run.warn('not-recorded', describeMissingRecord(result))
-  return { ...result, repository, warnings: unlessEmpty(run.warnings) }
+
+  // A replication verifies a copy of a backup whose WAL was already replayed. A restore or a migration waits for its
+  // backup, and does not need the WAL before it.
+  const isNewBackup = workflowInfo().parent !== undefined
+  const isAwaited = isNewBackup && (walBackupKind === 'pre_restore' || walBackupKind === 'pre_migration')
+  if (!walBackupKind || !result.ok || !isRestoreDepth(depth) || isReadBack || isAwaited)
+    return { ...result, repository, warnings: unlessEmpty(run.warnings) }
+
+  const { replay, notes, notRecorded } = await run
+    .step('replayWal', () => worker.replayWal({ source, id, repository, isNewBackup }, id))
+    .catch(
+      tolerate(({ code, reason, next }) => {
+        throw replayError(toErrorCode(code), result, `its WAL could not be tested: ${reason}`, next)
+      }),
+    )
+  run.warn('not-recorded', notRecorded && `no record of the replay of the WAL was written: ${notRecorded}`)
+  if (!replay) run.setStep('replayWal', 'skipped', notes.join('; ') || 'there is no earlier base backup')
+  else if (!replay.ok) {
+    run.setStep('replayWal', 'failed', replay.problem)
+    throw replayError('VERIFY_FAILED', result, formatWalReplay(replay), formatReplayAdvice(source))
+  }
+  return {
+    ...result,
+    walReplay: replay,
+    notes: unlessEmpty([...(result.notes ?? []), ...notes]),
+    repository,
+    warnings: unlessEmpty(run.warnings),
+  }
+}
+
+/** Builds the error for a failed replay after a verification that has passed. */
+function replayError(code: ErrorCode, { source, id, instance }: VerificationResult, problem: string, next?: string) {
+  const kept = instance ? `. The restored instance still runs: holdfast instance discard ${source} ${instance}` : ''
+  return workflowFailure(code, `The base backup ${source} ${id} is verified, but ${problem}`, {
+    object: id,
+    details: { isPointVerified: true },
+    next: `${next ?? ERRORS[code].next}${kept}`,
+  })
 }
 
 /**

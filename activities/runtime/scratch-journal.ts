@@ -28,6 +28,7 @@ const BACKUP_ACTIVITIES = ['snapshot', 'dump', 'removeSnapshot']
 const JOURNALED_ACTIVITIES = [
   ...BACKUP_ACTIVITIES,
   'verifyPoint',
+  'replayWal',
   'searchBackups',
   'dumpFromWal',
   'stageRestore',
@@ -107,7 +108,7 @@ async function listRunFiles(
 ): Promise<string[]> {
   const pattern = backupId
     ? `^holdfast-[a-z]+-${source}-${backupId}($|[-.])`
-    : `^(pitr|restore|verify)-${runId.slice(-12)}`
+    : `^(pitr|replay|restore|verify)-${runId.slice(-12)}`
   return (await readdir(root)).filter((name) => name !== committed && name.match(pattern))
 }
 

@@ -19,11 +19,12 @@ import { checkRecoveryPoints } from '../../src/repository/check/recovery-points.
 import { type RepairJob, repairObject } from '../../src/repository/check/repair.ts'
 import { checkWalArchive } from '../../src/repository/check/wal-archive.ts'
 import { compareKeys } from '../../src/repository/stores/store.ts'
-import { isWalKey, WAL_ROOT } from '../../src/repository/wal/layout.ts'
+import { isWalKey, parseWalKey, WAL_ROOT } from '../../src/repository/wal/layout.ts'
 import { requireOwnership } from '../../src/temporal/repository-ownership.ts'
 import { resolveRepositoryHost } from '../backup/source-host.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { openSourceRepository, type Services } from '../runtime/services.ts'
+import { markDamagedWal } from './damaged-wal.ts'
 import { clearDamage, recordDamage } from './record-result.ts'
 import { isDamaged } from '../../src/core/points/verification-failures.ts'
 import type { PointSummary } from '../../src/core/records/schemas.ts'
@@ -78,6 +79,7 @@ export function createRepositoryCheckActivities(services: Services) {
       async (request: ScopeRequest, context): Promise<{ scope: ScopeDamage; counts: CheckCounts }> => {
         const options = await openScope(services, request, context)
         const { found, counts } = await inspectScope(services, request, options)
+        await markWalDamage(services, request, found)
         return { scope: await concludeScope(request, options, context, found), counts }
       },
     ),
@@ -175,6 +177,13 @@ async function listArchiveUsers(services: Services, { catalog }: InspectionOptio
   return [...current, ...(await catalog.listPoints()).filter(isFormer)]
 }
 
+/** Takes the damaged files of an archive out of its recovery windows. */
+async function markWalDamage(services: Services, { repository, scope }: ScopeRequest, found: FoundDamage[]) {
+  if (scope.kind !== 'archive') return
+  const names = found.flatMap(({ target, isNeeded }) => (isNeeded && parseWalKey(scope.name, target.key)?.name) || [])
+  await markDamagedWal(services, { archive: scope.name, repository }, new Set(names))
+}
+
 /** Updates the marks of the recovery points, and returns the worst damage of a scope. */
 async function concludeScope(
   { scope: { kind, name, damage: known }, limit }: ScopeRequest,
@@ -227,6 +236,7 @@ async function repairScope(services: Services, request: ScopeRequest, context: A
     const untried = found.filter(({ target }) => !refusals.has(target.key))
     if (untried.length === 0) {
       const remaining = found.map((damage) => ({ ...damage, ...refusals.get(damage.target.key) }))
+      await markWalDamage(services, request, remaining)
       const scope = await concludeScope(request, job, context, remaining, repaired)
       return { scope, repaired: repaired.slice(0, request.limit), repairedCount: repaired.length }
     }

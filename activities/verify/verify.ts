@@ -11,6 +11,7 @@ import {
   type VerificationCheck,
   type VerificationDepth,
 } from '../../src/core/records/schemas.ts'
+import type { PointKind } from '../../src/core/points/ids.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
 import { describeSkippedChecks } from '../../src/core/points/verification-failures.ts'
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
@@ -43,6 +44,8 @@ import {
 } from './record-result.ts'
 import { formatFailedCheck } from '../../src/driver-kit/checks.ts'
 import { ruleOutMissingExtensions } from './missing-extensions.ts'
+import { type ReplayWalInput, replayWal } from './replay-wal.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
 
 interface VerifyPointInput extends RecoveryPointRef {
   depth: VerificationDepth
@@ -70,6 +73,9 @@ interface VerificationJob extends VerifyPointInput, Awaited<ReturnType<typeof op
   damage: ObjectDamage
 }
 
+/** `walBackupKind` is the kind of the recovery point, if it is a base backup of a source that archives its WAL. */
+type VerifiedPoint = VerificationResult & { walBackupKind?: PointKind }
+
 type CheckResults = Pick<VerificationResult, 'connection' | 'instance' | 'notes'> & {
   checks: VerificationCheck[]
   /** True if a read-back has skipped objects. */
@@ -91,11 +97,13 @@ export function createVerifyActivities(services: Services) {
 
     verifyInstance: withContext((input: VerifyInstanceInput, context) => verifyInstance(services, context, input)),
 
+    replayWal: withContext((input: ReplayWalInput, context) => replayWal(services, context, input)),
+
     /**
      * Verifies a recovery point at the given depth. Failed checks are returned with `ok: false` instead of thrown. A
      * read-back that skips objects and passes has the depth `list`, in its result and in its record.
      */
-    verifyPoint: withContext(async (input: VerifyPointInput, context): Promise<VerificationResult> => {
+    verifyPoint: withContext(async (input: VerifyPointInput, context): Promise<VerifiedPoint> => {
       const { source, id, workflowId, runId } = input
       const started = Date.now()
       const job = {
@@ -139,10 +147,15 @@ export function createVerifyActivities(services: Services) {
         failures: failures.slice(0, MAX_PROBLEMS_LISTED).concat(advice || []),
         changedTables: changedTables.length > 0 ? changedTables.slice(0, MAX_PROBLEMS_LISTED) : undefined,
         notRecorded: error && { code: error.code, message: error.message },
+        walBackupKind: hasReplayableWal(services, source) ? job.manifest.kind : undefined,
       }
     }),
   }
 }
+
+/** A view of an earlier state and a retired source have no WAL of their own to test. */
+const hasReplayableWal = ({ config, retiredSource }: Services, source: string): boolean =>
+  !config.asOf && retiredSource !== source && Boolean(getTraits(getSourceConfig(config, source)).archivesWal)
 
 const failedCheck = (id: string, name: string, expected: string, actual: string): VerificationCheck => ({
   id,

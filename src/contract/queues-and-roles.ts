@@ -36,6 +36,7 @@ const LONG_ACTIVITIES = [
   'findBackups',
   'movePoints',
   'verifyPoint',
+  'replayWal',
   'verifyInstance',
   'searchBackups',
   'stageRestore',

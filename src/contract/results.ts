@@ -11,6 +11,7 @@ import type { PitrTarget, WorkflowType } from './inputs.ts'
 import type { RunCompletion } from './updates-and-signals.ts'
 import type { NotifyState } from './notify.ts'
 import type { WalPruneReport } from '../core/wal/wal-retention.ts'
+import type { WalReplay } from '../core/wal/wal-replay.ts'
 import type { Warning } from '../core/warnings.ts'
 import type { WarmStandbyPromotion, WarmStandbyUpdate } from './warm-standby.ts'
 import type { RepositoryCheck } from './repository-check.ts'
@@ -91,6 +92,8 @@ export interface VerificationResult {
   /** The connection string of the restored database server. Set only if that server was left running. */
   connection?: string
   instance?: string
+  /** The replay of the archived WAL that followed the verification of a base backup, if any. */
+  walReplay?: WalReplay
   /** The replica repository, if a replica was verified. */
   repository?: string
   /**

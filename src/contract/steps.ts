@@ -29,6 +29,7 @@ const STEP_TITLES = {
   discardBackup: 'Remove the unfinished backup from the engine',
   verification: 'Verification',
   verifyPoint: 'Verify the recovery point',
+  replayWal: 'Replay the archived WAL',
   replicate: 'Replicate to %',
   retention: 'Prune expired recovery points',
   delete: 'Delete the recovery point',

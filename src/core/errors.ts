@@ -354,6 +354,8 @@ export interface FailureParts {
   needsLogin?: boolean
   /** The run that holds a lock which was refused. */
   holder?: string
+  /** True if a verification has failed only in its replay of the WAL. */
+  isPointVerified?: boolean
 }
 
 /**

@@ -51,6 +51,17 @@ export interface WalStreamRequest {
   onSlotChecked(warning: string | undefined): void
 }
 
+/** The archived WAL after a base backup, as a verification replays it. Has either `target` or `skipReason`. */
+export interface WalReplayRange {
+  /** The end of the base backup (ISO 8601). */
+  since: string
+  /** The stored segments of the range in order, each with the time at which it was stored (ISO 8601). */
+  segments: { wal: string; storedAt: string }[]
+  target?: ReplayStopTarget
+  /** The reason why no replay is possible, such as a gap. */
+  skipReason?: string
+}
+
 /** The point-in-time recovery capability, for engines that can replay a log up to a target position. */
 export interface PointInTime<C> {
   /**
@@ -79,6 +90,11 @@ export interface PointInTime<C> {
    * reached.
    */
   findArchiverFailure?(source: SourceContext<C>, signal: AbortSignal): Promise<string | undefined>
+  /**
+   * Plans a replay from the base backup `from` up to the base backup `to`, or without `to` up to the end of the archive.
+   * Throws if the archive cannot be listed.
+   */
+  planReplay?(source: SourceContext<C>, from: Manifest, to?: Manifest): Promise<WalReplayRange>
   /** Streams the live server's WAL until the server stops. Throws if the connection or the store fails. */
   streamWal?(source: SourceContext<C>, request: WalStreamRequest): Promise<void>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */

@@ -32,6 +32,21 @@ async function describeActive({ workflow }: Client, workflowId: string) {
   return run?.status.name === 'RUNNING' && !run.memo?.['isRemoved'] ? run : undefined
 }
 
+const startStream = ({ workflow }: Client, stream: WalStream) =>
+  workflow.start(STREAM_WAL, {
+    workflowId: getWorkflowId(stream),
+    taskQueue: CONTROL_QUEUE,
+    args: [stream],
+    memo: { host: stream.host ?? '' },
+    workflowIdConflictPolicy: 'TERMINATE_EXISTING',
+  })
+
+/** Replaces the receiver of a source, so that it reads the archive again. Does nothing if no receiver is running. */
+export async function restartWalStream(client: Client, config: Config, source: string): Promise<void> {
+  const stream = findWalStream(config, source)
+  if (stream && (await describeActive(client, getWorkflowId(stream)))) await startStream(client, stream)
+}
+
 /**
  * Starts the configured streams, and removes all others with their slots. Idempotent.
  *
@@ -47,8 +62,7 @@ export async function reconcileWalStreams(client: Client, config: Config, { dryR
     const change = !run ? 'create' : run.memo?.['host'] === host ? 'unchanged' : 'update'
     changes.push([workflowId, change])
     if (dryRun || change === 'unchanged') continue
-    const options = { workflowId, taskQueue: CONTROL_QUEUE, args: [stream], memo: { host } }
-    await client.workflow.start(STREAM_WAL, { ...options, workflowIdConflictPolicy: 'TERMINATE_EXISTING' })
+    await startStream(client, stream)
   }
 
   for await (const { workflowId } of client.workflow.list({ query: RUNNING_QUERY })) {

@@ -1,4 +1,5 @@
 /** Implements `point`, which inspects and manages recovery points. */
+import { formatWalReplay } from '../../core/wal/wal-replay.ts'
 import { Option, type OptionValues } from 'commander'
 import type { Config } from '../../config/schema.ts'
 import type { ImportResult, ReplicationReport } from '../../contract/results.ts'
@@ -347,7 +348,9 @@ function formatVerificationRecord({
   checks,
   method,
   schemaVerifiedIn,
+  walReplay,
 }: VerificationRecord): string[] {
+  if (walReplay) return [`at ${completedAt}, ${formatWalReplay(walReplay)}`]
   const schema = schemaVerifiedIn
     ? `${schemaVerifiedIn} has the same schema, and was`
     : 'no recovery point with this schema was'

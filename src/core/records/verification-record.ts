@@ -26,6 +26,18 @@ export const verificationRecordSchema = defineRecord('verification', {
   /** BLAKE3 of the verified manifest. */
   manifestDigest: hex,
   checks: z.array(checkResultSchema),
+  /** Set if the record is about the archived WAL, and not about the recovery point. It then has no checks. */
+  walReplay: z
+    .object({
+      ok: z.boolean(),
+      at: isoTime,
+      since: isoTime,
+      until: isoTime.optional(),
+      seconds: z.number(),
+      damagedAfter: isoTime.optional(),
+      problem: z.string().optional(),
+    })
+    .optional(),
   workflowId: z.string(),
   runId: z.string(),
 })

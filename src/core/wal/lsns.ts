@@ -109,6 +109,8 @@ export interface WalArchiveListing {
   segments: { wal: string; storedAt: string; bytes?: number; endOffset?: number }[]
   /** The ancestors of each timeline. Timeline 1 has none. */
   histories: Record<number, TimelineFork[]>
+  /** The archived segments that `segments` lacks wholly or in part because of damage, sorted by name. */
+  unreadable?: string[]
 }
 
 /**

@@ -148,7 +148,19 @@ export function computePitrWindows(
       })
     }
   }
-  return { windows, gaps }
+  return { windows, gaps: [...gaps, ...findGapAtEnd(archive)] }
+}
+
+/** Returns the gap that damage has left at the end of the newest timeline. No later segment reveals such a gap. */
+function findGapAtEnd(archive: WalArchiveListing): RecoveryGap[] {
+  const { unreadable, segments, segmentBytes } = archive
+  const beforeWal = unreadable?.at(-1)
+  if (beforeWal === undefined || segments.some(({ wal }) => wal > beforeWal)) return []
+  const timeline = parseSegmentTimeline(beforeWal)
+  const range = listContiguousRanges(timeline, archive).at(-1)
+  if (!range) return []
+  const missing = segmentNumber(beforeWal, archive) - segmentNumberAt(range.endLsn, segmentBytes) + 1
+  return [{ timeline, missing, afterWal: segmentName(range.last, segmentBytes), beforeWal }]
 }
 
 /**

@@ -21,6 +21,7 @@ import { createInPlace } from './in-place.ts'
 import { pgbackrestEngine } from './pgbackrest/engine.ts'
 import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
+import { planReplayRange } from './replay-range.ts'
 import { restore } from './restore.ts'
 import { verify } from './verify.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
@@ -89,6 +90,10 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       async findArchiverFailure({ connection }, signal) {
         const archiver = engine.describeArchiver(config)
         return archiver && findArchiverFailure(connection, archiver, signal)
+      },
+      async planReplay(source, from, to) {
+        const { systemId } = from.consistency
+        return planReplayRange(await engine.openArchive(source, systemId).archive(systemId), from, to)
       },
       ...engine.pointInTime,
     },

@@ -149,6 +149,7 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   noPrimary: 'Clients probably cannot write. A failover needs an approval, and its plan shows the possible loss.',
   twoPrimaries: 'Writes to the old primary do not reach the new one.',
   archiverFailing: 'New writes cannot be recovered, and pg_wal grows until archiving works again or the disk is full.',
+  walReplayFailed: 'A recovery to a time may fail. The newest base backup can still be restored.',
   walGap: 'Point-in-time recovery cannot reach a time inside a gap. Later backups are not affected.',
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
   recordsMissing:

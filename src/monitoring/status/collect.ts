@@ -101,7 +101,7 @@ export function createOverviewCollector(
         const freshness = getMaxBackupAge(settings)
         const group = findCurrentTimeline(config, source, temporalState)
         const isOffline = temporalState.temporal !== undefined
-        const changedAt = findLastCheckOrRunEnd(runs, 'backup', source)
+        const changedAt = ['backup', 'verifyRestore'].map((type) => findLastCheckOrRunEnd(runs, type, source)).sort()[1]
         const inspections = await inspectWal(source, { now, unusable, group, isOffline, changedAt, canUseCache: true })
         const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(
           newestFirst,

@@ -3,6 +3,7 @@
  * I/O.
  */
 import type { PointSummary } from '../../core/records/schemas.ts'
+import type { FailedWalReplay } from '../../core/wal/wal-replay.ts'
 import type { DrillStatus } from './drills.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
@@ -55,7 +56,7 @@ const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = [
 
 type FailedRunsInput = {
   runs: RunListing[]
-  sources: SourceStatus[]
+  sources: (SourceStatus & { failedWalReplay?: FailedWalReplay })[]
   drills: DrillStatus[]
   keys?: KeyCheckStatus
   at: string
@@ -87,7 +88,9 @@ const MANUAL_FAILURE_TTL_MS = 86_400_000
  * job has finished (see `getRunSeriesKey`).
  */
 export function failedRuns({ runs, sources, drills, keys, at }: FailedRunsInput): RunListing[] {
-  const unverifiable = new Set(sources.flatMap(({ source, failed }) => (failed ? [source] : [])))
+  const unverifiable = new Set(
+    sources.flatMap(({ source, failed, failedWalReplay }) => (failed || failedWalReplay ? [source] : [])),
+  )
   // A parent workflow reports the failures of its children. A scheduled backup is the exception: it only ends as
   // degraded, which would go unnoticed.
   const reporting = new Set(

@@ -18,7 +18,8 @@ export function createCauseLookup({ client, services, config }: Required<Collect
 
   async function readFailedCheck(source: string, id: string): Promise<string | undefined> {
     const catalog = await services.catalog(config.sources[source]?.repository ?? '')
-    const failed = (await catalog.listVerifications(source, id)).findLast(({ ok }) => !ok)?.checks.find(({ ok }) => !ok)
+    const records = await catalog.listVerifications(source, id)
+    const failed = records.findLast(({ ok, walReplay }) => !ok && !walReplay)?.checks.find(({ ok }) => !ok)
     return failed && formatFailedCheck(failed)
   }
 

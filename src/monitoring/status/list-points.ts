@@ -196,7 +196,7 @@ export async function readRestoreSeconds(
 ): Promise<number | undefined> {
   const repository = config.sources[source]?.repository
   const verifications = repository === undefined ? [] : await (await catalog(repository)).listVerifications(source, id)
-  return verifications.findLast(({ ok, depth }) => ok && isRestoreDepth(depth))?.seconds
+  return verifications.findLast(({ ok, depth, walReplay }) => ok && isRestoreDepth(depth) && !walReplay)?.seconds
 }
 
 /**

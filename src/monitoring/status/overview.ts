@@ -14,6 +14,7 @@ import {
 import { chooseForRestore } from '../../core/retention/shrink.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { RepositoryUsage } from '../../core/retention/quota.ts'
+import { type FailedWalReplay, findFailedWalReplay } from '../../core/wal/wal-replay.ts'
 import type { CertificateExpiry } from './certificates.ts'
 import type { DiskStatus } from './disks.ts'
 import type { DrillStatus } from './drills.ts'
@@ -102,6 +103,8 @@ export interface SourceFacts extends SourceStatus {
   backupSeconds?: number
   /** The number of gaps in the archived WAL. Absent if the source archives none, or the archive could not be read. */
   walGaps?: number
+  /** The last replay of the archived WAL that failed, unless a later one has passed. */
+  failedWalReplay?: FailedWalReplay
   /** The reason why the live server does not archive its WAL. */
   archiverFailure?: string
   /** The backup activity on each of the last 91 days, oldest first. */
@@ -216,6 +219,7 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
     maxVerifiedAgeSeconds: computeMaxVerifiedAge(input),
     failedBackup: findUnresolvedBackupFailure(sourceRuns, points.slice(futureDated.length)),
     failedVerification: lastVerification?.outcome === 'failed' ? lastVerification.workflowId : undefined,
+    failedWalReplay: findFailedWalReplay(points),
     unavailable: newest?.unavailable || undefined,
     futureDated: futureDated.length > 0 ? futureDated : undefined,
     verified: verified && {

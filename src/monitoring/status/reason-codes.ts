@@ -57,6 +57,7 @@ export const REASONS = {
   clockWrong: { health: 'unknown', kind: 'records', topic: 'clock' },
   walUnreadable: { health: 'unknown', kind: 'wal', topic: 'log' },
   archiverFailing: { health: 'failing', kind: 'wal', topic: 'archiver' },
+  walReplayFailed: { health: 'failing', kind: 'wal', topic: 'replay' },
   clusterWithoutBackup: { health: 'stale', kind: 'stale', topic: 'source' },
   walGap: { health: 'degraded', kind: 'wal', topic: 'log' },
   primaryMissing: { health: 'degraded', kind: 'failing', topic: 'replica' },

@@ -215,6 +215,10 @@ async function readLocally({ services }: CollectorOptions, source: string, repos
 const findWindowEnd = ({ wal }: WalInspection): number =>
   Math.max(0, ...(wal?.windows ?? []).flatMap((window) => (window.isBackupOnly ? [] : getWindowEnd(window))))
 
+/** Returns true if the last window ends at a gap, which a receiver may close at any moment. */
+const endsAtGap = ({ wal }: WalInspection): boolean =>
+  wal?.gaps.some(({ afterWal, expired }) => !expired && afterWal === wal.windows.at(-1)?.to.wal) ?? false
+
 /**
  * Combines the inspections of a source. `wal` comes from the first readable repository, unless another one is more than
  * a minute ahead. `problem` is the first error.
@@ -341,7 +345,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 
     const rpoMs = 1000 * parseDurationSeconds(settings.objectives?.rpo ?? '0s')
     const expiries = Object.values(found).map((one) =>
-      one.wal?.windows.length === 0 || one.wal?.clusterWithoutBackup || one.problem
+      one.wal?.windows.length === 0 || one.wal?.clusterWithoutBackup || one.problem || endsAtGap(one)
         ? now + MINUTE_MS
         : findWindowEnd(one) + rpoMs,
     )

@@ -1,11 +1,12 @@
 /** Derives the health problems of WAL archiving. */
 import { plural } from '../../core/format.ts'
 import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
+import { formatReplayAdvice } from '../../core/wal/wal-replay.ts'
 import { findRepairCommand, type SourceFacts } from './overview.ts'
 
 /** Yields the problems of a source's WAL, if any. */
 export function* walReasons(facts: SourceFacts) {
-  const { source, walGaps = 0, window, windowProblem: detail, archiverFailure } = facts
+  const { source, walGaps = 0, window, windowProblem: detail, archiverFailure, failedWalReplay } = facts
   const fullBackup = `holdfast backup ${source} --kind full --verify full`
   if (archiverFailure !== undefined)
     yield {
@@ -13,6 +14,13 @@ export function* walReasons(facts: SourceFacts) {
       text: 'WAL archiving fails',
       detail: archiverFailure,
       command: 'holdfast doctor --only sources',
+    } as const
+  if (failedWalReplay)
+    yield {
+      code: 'walReplayFailed',
+      text: `The replay of the WAL since ${failedWalReplay.since} failed`,
+      detail: `${failedWalReplay.problem}; ${formatReplayAdvice(source)}`,
+      command: failedWalReplay.damagedAfter ? fullBackup : `holdfast verify ${source}`,
     } as const
   if (window?.clusterWithoutBackup !== undefined) {
     const text = `The newest WAL is from a new cluster, ${window.clusterWithoutBackup}, which has no backup`

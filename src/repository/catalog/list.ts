@@ -186,7 +186,7 @@ export async function rebuildIndex(context: CatalogContext): Promise<CatalogList
  * The version of the summary format. Increment it whenever the output of `summarizePoint` changes, to invalidate
  * existing indexes.
  */
-const SUMMARY_VERSION = 16
+const SUMMARY_VERSION = 17
 /** Part of each fingerprint. With these lists, no version uses the summary of records that it could not read itself. */
 const SUMMARY_RULES = `rules ${SUMMARY_VERSION} ${[KNOWN_FEATURES, KNOWN_DRIVERS, KNOWN_DIGEST_METHODS].join()}`
 

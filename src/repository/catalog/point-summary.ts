@@ -21,6 +21,7 @@ import { hasManualHold } from './annotations.ts'
 import { listRestoreNeeds } from '../../core/points/restore-needs.ts'
 import type { VerificationRecord } from '../../core/records/verification-record.ts'
 import { selectListedChanges } from '../../core/retention/table-changes.ts'
+import { combineWalReplays } from '../../core/wal/wal-replay.ts'
 
 /**
  * Matches the ID of a run that a schedule started, and of its children. Temporal appends the due time. The API cannot
@@ -79,6 +80,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     held: hasManualHold(holds),
     verification,
     verified: verification?.ok === true && isRestoreDepth(verification.depth),
+    walReplay: combineWalReplays(verifications.flatMap(({ walReplay }) => walReplay ?? [])),
     applied: applied && {
       at: applied.completedAt,
       isVerified: applied.schemaVerifiedIn !== undefined && verification?.ok !== false,

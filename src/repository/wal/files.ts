@@ -18,7 +18,7 @@ export interface ArchivedWalFile {
   objects: string[]
   /** The number of the newest copy, if the file was stored again because it was damaged. */
   lastCopy?: number
-  /** True if a receiver has marked the file as damaged. See `omitLostFiles`. */
+  /** True if a receiver, a check or a verification has marked the file as damaged. See `omitLostFiles`. */
   hasDamageMarker?: true
 }
 

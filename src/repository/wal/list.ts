@@ -8,7 +8,14 @@ import {
 } from '../../core/wal/lsns.ts'
 import { type IdentifiableWalArchive, identifyWalFiles, listSystemIds, selectClusterFiles } from './clusters.ts'
 import { type ArchivedWalFile, listWalFiles } from './files.ts'
-import { findWalRecord, parseWalName, qualifyWalName, type ReadableWalArchive, walRecordKey } from './layout.ts'
+import {
+  findWalRecord,
+  parsePieceName,
+  parseWalName,
+  qualifyWalName,
+  type ReadableWalArchive,
+  walRecordKey,
+} from './layout.ts'
 import { detectSeries, type SegmentSeries, findWalGaps, type WalGap } from './gaps.ts'
 import { compareKeys } from '../stores/store.ts'
 import { type CatalogProblem, readOrReport } from '../catalog/signed-records.ts'
@@ -131,7 +138,20 @@ export async function readPostgresArchive(
     if (history) histories[name.timeline] = history
   }
   const segmentBytes = await readSegmentBytes(archive, readable)
-  return omitContinuedSegments({ segmentBytes, segments: await listStoredSegments(archive, files), histories })
+  const segments = await listStoredSegments(archive, files)
+  const unreadable = listUnreadableSegments(files, segments)
+  return omitContinuedSegments({ segmentBytes, segments, histories, ...(unreadable.length > 0 && { unreadable }) })
+}
+
+/** Returns the segments of which more was archived than `stored` has, because a file is damaged or a piece is missing. */
+function listUnreadableSegments(files: readonly ArchivedWalFile[], stored: WalArchiveListing['segments']): string[] {
+  const ends = new Map(stored.map(({ wal, endOffset = Number.POSITIVE_INFINITY }) => [wal, endOffset]))
+  const names = files.flatMap((file) => {
+    const { segment, to } = parsePieceName(file.name) ?? { segment: file.name, to: Number.POSITIVE_INFINITY }
+    const { kind, name } = parseWalName(segment)
+    return kind === 'segment' && to > (ends.get(name) ?? 0) ? name : []
+  })
+  return [...new Set(names)].sort()
 }
 
 /** Returns the whole and the incomplete segments among the files of one cluster. Throws if the store cannot be read. */

@@ -1,4 +1,5 @@
 /** Formats the names and results of runs as text for the terminal, the web UI and notifications. */
+import { formatWalReplay } from '../../core/wal/wal-replay.ts'
 import { describeParents } from '../../core/points/delta-policy.ts'
 import { isPartOfDrill } from '../../contract/drills.ts'
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../../contract/failover.ts'
@@ -160,6 +161,7 @@ function formatVerificationResult(result: VerificationResult): string[] {
   return [
     `${id}${repository ? ` in ${repository}` : ''} ${action}: ${passed} of ${checks} checks passed, in ${formatDuration(seconds)} (${depth})`,
     ...failures.map((failure) => `FAILED ${failure}`),
+    ...(result.walReplay ? [formatWalReplay(result.walReplay)] : []),
     ...notes.map((note) => `note: ${note}`),
     ...formatWarnings(warnings),
   ]

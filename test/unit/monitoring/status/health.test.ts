@@ -149,6 +149,13 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
     'stale',
     3,
   ],
+  [
+    'walReplayFailed',
+    source({ failedWalReplay: { id: 'p1', ok: false, at: AT, since: AT, seconds: 1 } }),
+    'failing',
+    'failing',
+    3,
+  ],
   ['walGap', source({ walGaps: 2 }), 'degraded', 'degraded', 3],
   [
     'lostWithSite',
