@@ -125,7 +125,9 @@ describe('the WAL of init --continuous', { timeout: 300_000 }, () => {
     await site.cluster.stop('immediate')
     await flipBit(piece)
     expect(await site.cli('repository', 'check')).toMatchObject({ code: 7 })
-    const { window, reasons } = await readStatus()
+    const secondsSinceDamage = (Date.now() - piece.archivedAt.getTime()) / 1000
+    const { window, reasons, lossSeconds } = await readStatus()
+    expect(lossSeconds).toBeGreaterThan(secondsSinceDamage)
     expect(window?.gaps).toHaveLength(1)
     expect(Date.parse(window?.windows.at(-1)?.to.time ?? '')).toBeLessThan(piece.archivedAt.getTime())
     expect(reasons).toContainEqual(expect.objectContaining({ code: 'walGap', detail: expect.any(String) }))

@@ -1,6 +1,5 @@
 /** The result of a verification that has replayed archived WAL, and the rules for when such a result counts. */
 import { formatDuration } from '../format.ts'
-import type { PointSummary } from '../records/schemas.ts'
 
 /**
  * A replay of the WAL from an earlier base backup up to a later one. With `until`, the replay has continued after the
@@ -53,7 +52,7 @@ export type FailedWalReplay = WalReplay & { id: string }
  * Returns the newest failed replay among the recovery points of one source that still counts. A later successful replay
  * clears a failure, unless it belongs to an older backup.
  */
-export function findFailedWalReplay(points: readonly PointSummary[]): FailedWalReplay | undefined {
+export function findFailedWalReplay(points: readonly { id: string; createdAt: string; walReplay?: WalReplay }[]): FailedWalReplay | undefined {
   const replays = points
     .flatMap(({ id, createdAt, walReplay }) => (walReplay ? { id, createdAt, walReplay } : []))
     .sort((a, b) => Date.parse(a.walReplay.at) - Date.parse(b.walReplay.at))
