@@ -88,7 +88,7 @@ export async function replayWal(
   return { replay, notes, notRecorded: (await writeIfPossible(() => recordReplay(job, replay))).error?.message }
 }
 
-const MAX_PROBLEM_LENGTH = 1_000
+const MAX_PROBLEM_LENGTH = 2_000
 
 async function testRanges(job: ReplayJob, notes: string[]): Promise<Outcome | undefined> {
   const { catalog, source, id, manifest, isNewBackup } = job
