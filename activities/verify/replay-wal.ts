@@ -194,10 +194,13 @@ async function explainFailure(
 }
 
 /**
- * Returns the time of the last replayed commit, if the server was given every file and could not replay their content.
+ * Returns the last time before proven damage: a segment that pgBackRest cannot decode, or content that the server was
+ * given and could not replay.
  * A server that has replayed no record proves nothing about the WAL, because the backup may be at fault.
  */
-function findDamageTime({ since }: PlannedRange, { details }: HoldfastError): string | undefined {
+function findDamageTime({ since, segments }: PlannedRange, { details }: HoldfastError): string | undefined {
+  const damaged = segments.findIndex(({ wal }) => wal === details['damagedWal'])
+  if (damaged >= 0) return selectLater(since, segments[damaged - 1]?.storedAt)
   const stopped = details['stopped'] as { paused: boolean; time?: string } | undefined
   if (stopped?.paused === false) return selectLater(since, stopped.time)
   return details['isDataAtFault'] === true && details['stoppedAt']

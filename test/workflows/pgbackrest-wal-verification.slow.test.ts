@@ -54,7 +54,10 @@ it('replays across a promotion, fails at a damaged segment, and passes after its
   await writeFile(file, intact.subarray(0, intact.length / 2))
   const failed = await cli('verify', source, '--depth', 'restore')
   expect(failed).toMatchObject({ code: 7, stderr: expect.stringContaining('is verified, but the replay') })
-  expect(await readPoint(id)).toMatchObject({ verified: true, walReplay: { ok: false } })
+  expect(await readPoint(id)).toMatchObject({
+    verified: true,
+    walReplay: { ok: false, damagedAfter: expect.any(String) },
+  })
 
   await writeFile(file, intact)
   expect(await stack.run('verifyRestore', { source, depth: 'restore' })).toMatchObject({ walReplay: { ok: true } })

@@ -52,7 +52,9 @@ export type FailedWalReplay = WalReplay & { id: string }
  * Returns the newest failed replay among the recovery points of one source that still counts. A later successful replay
  * clears a failure, unless it belongs to an older backup.
  */
-export function findFailedWalReplay(points: readonly { id: string; createdAt: string; walReplay?: WalReplay }[]): FailedWalReplay | undefined {
+export function findFailedWalReplay(
+  points: readonly { id: string; createdAt: string; walReplay?: WalReplay }[],
+): FailedWalReplay | undefined {
   const replays = points
     .flatMap(({ id, createdAt, walReplay }) => (walReplay ? { id, createdAt, walReplay } : []))
     .sort((a, b) => Date.parse(a.walReplay.at) - Date.parse(b.walReplay.at))

@@ -19,6 +19,9 @@ interface ErrorRule {
   isDamaged?: true
 }
 
+/** Matches the failure of `archive-get` to decode a segment that it has read, and captures the segment's name. */
+const DAMAGED_WAL = /\[042\]: unable to get ([0-9A-F]{24}):\s+repo\d+: \S+ \[(?:Format|Checksum)Error\]/
+
 /** The exit codes for a failed connection or query. */
 const DATABASE_EXITS = [56, 57, 80]
 
@@ -151,6 +154,7 @@ const ERROR_RULES: ErrorRule[] = [
     pattern: /\[095\]|CryptoError|unable to load info file[\s\S]*FormatError/,
     next: 'correct repo1-cipher-type and repo1-cipher-pass in the pgBackRest configuration; if the repository is not encrypted, its info file is damaged',
   },
+  { code: 'INTEGRITY', pattern: DAMAGED_WAL, next: 'recover to a time before $1, or from a later backup' },
   { code: 'INTEGRITY', exits: [26, 29], next: 'check the pgBackRest repository: pgbackrest verify' },
   { code: 'POINT_PROTECTED', pattern: /cannot be expired until/, next: 'take another full backup first' },
   {
@@ -216,7 +220,7 @@ function applyErrorRules(error: HoldfastError, object: string): HoldfastError {
     object,
     next,
     cause: error,
-    details: { ...error.details, isDamaged: rule.isDamaged },
+    details: { ...error.details, isDamaged: rule.isDamaged, damagedWal: DAMAGED_WAL.exec(stderr)?.[1] },
     retryable: rule.retryable,
   })
 }
