@@ -21,7 +21,7 @@ const listIds = (cluster: Cluster, database: string, table = 'invoices') =>
 const readClock = async () => String((await sql(`select to_json(clock_timestamp()) #>> '{}' as now`))[0]?.['now'])
 
 async function startEmptyServer(): Promise<Cluster> {
-  const server = await createCluster()
+  const server = await createCluster({ settings: { shared_preload_libraries: 'pg_prewarm' } })
   cleanup.add(() => server.destroy())
   return server
 }

@@ -173,7 +173,7 @@ function listSightings(systemId: string | undefined, { points, server, dropped, 
 
 function listReplayedPeriods(bases: readonly PointSummary[]): RecoveryHistory['replayed'] {
   const periods = bases
-    .flatMap(({ walReplay, completedAt }) => (walReplay?.ok ? { from: walReplay.since, to: completedAt } : []))
+    .flatMap(({ walReplay, completedAt }) => (walReplay?.ok ? { from: walReplay.since, to: walReplay.until ?? completedAt } : []))
     .sort((a, b) => Date.parse(a.from) - Date.parse(b.from))
   const merged: RecoveryHistory['replayed'] = []
   for (const period of periods) {
