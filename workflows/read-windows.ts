@@ -4,8 +4,8 @@ import type { WalInspections, WindowQuery } from '../src/contract/recovery-windo
 import { dataWorker } from './lib/activity-options.ts'
 
 /**
- * Asks all hosts at once, so that a silent host delays nothing. Returns an empty object if no host answers. Internal:
- * it changes nothing, and is not shown as a run.
+ * Asks all hosts at once, so that a silent host delays nothing. An empty host name asks any data worker. Returns an empty
+ * object if no host answers. Internal: it changes nothing, and is not shown as a run.
  */
 export async function readWindows({ hosts, ...query }: WindowQuery & { hosts: string[] }): Promise<WalInspections> {
   const found: WalInspections = {}

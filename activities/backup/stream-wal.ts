@@ -1,4 +1,5 @@
 /** The activities of the workflow `streamWal`. The receiver outlives reloads, and reports its state by heartbeats. */
+import { hash } from 'node:crypto'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Context } from '@temporalio/activity'
 import { WorkflowExecutionAlreadyStartedError } from '@temporalio/client'
@@ -6,11 +7,13 @@ import { ApplicationFailure } from '@temporalio/common'
 import { getConfigEntry } from '../../src/config/lookup.ts'
 import type { WorkflowInput } from '../../src/contract/inputs.ts'
 import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
+import type { ServerProblem } from '../../src/contract/server-problems.ts'
 import type { StreamedPosition, WalStream, WalStreamState } from '../../src/contract/wal-stream.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { parseLsn } from '../../src/core/wal/lsns.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 import { createStoredPointLister } from '../../src/monitoring/status/recovery-windows.ts'
+import { readServerProblems } from '../../src/monitoring/status/server-problems.ts'
 import { withClient } from '../../src/postgres/connection/client.ts'
 import { dropSlot } from '../../src/postgres/replication/stream-slot.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
@@ -24,6 +27,11 @@ import type { WalStreamRequest } from '../../src/driver-kit/capabilities.ts'
 
 /** A connection without progress is replaced. The limit then doubles, so that a slow upload can finish. */
 const STALL_MS = { first: 40_000, last: 640_000 }
+/** A transfer gets extra time for its size, at 0.5 Mbit/s. Restarting it would send the same bytes again. */
+const MIN_BYTES_PER_MS = 64
+/** A transfer that has delayed the stream for this long is reported as slow, before the status takes it for stopped. */
+const SLOW_MS = 30_000
+const SERVER_PROBE_MS = 30_000
 const RETRY_MS = { transient: 2_000, permanent: 15_000, backup: 3_600_000 }
 
 /**
@@ -40,8 +48,8 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
     async receiveWal(stream: WalStream): Promise<void> {
       const activity = Context.current()
       const signal = AbortSignal.any([stopping, activity.cancellationSignal])
-      const { activeAt, position, failure } = (activity.info.heartbeatDetails ?? {}) as WalStreamState
-      const state: WalStreamState = { activeAt, position, failure }
+      const { activeAt, position, failure, serverProblems } = (activity.info.heartbeatDetails ?? {}) as WalStreamState
+      const state: WalStreamState = { activeAt, position, failure, serverProblems }
       const publish = (change: WalStreamState) => {
         for (const key of ['failure', 'slotWarning'] as const)
           if (change[key] && !state[key]) activity.log.warn(`WAL streaming of ${stream.source}: ${change[key]}`)
@@ -60,6 +68,8 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         ensureBaseBackup(stored)
       }
       const onSlotChecked = (warning: string | undefined) => publish({ slotWarning: warning && redact(warning) })
+      const onSlow = () => publish({ slowAt: new Date().toISOString() })
+      void watchServer(getServices, stream, signal, (found) => publish({ serverProblems: found }))
 
       while (!signal.aborted) {
         const services = getServices()
@@ -68,7 +78,7 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         try {
           requireStream(services, stream)
           lastServices.set(stream.slot, services)
-          await superviseConnection({ services, stream, onStored, onSlotChecked, isObsolete, patience })
+          await superviseConnection({ services, stream, onStored, onSlotChecked, onSlow, isObsolete, patience })
         } catch (error) {
           const isPermanent = error instanceof HoldfastError && !error.retryable
           if (isPermanent) pauseMs = RETRY_MS.permanent
@@ -114,32 +124,41 @@ function requireStream({ config }: Services, { source, slot }: WalStream): void 
 interface SupervisedStream extends Pick<WalStreamRequest, 'onStored' | 'onSlotChecked'> {
   services: Services
   stream: WalStream
+  /** Called repeatedly while a large transfer is slow, but not yet overdue. */
+  onSlow(): void
   isObsolete(): boolean
   patience: { stallMs: number }
 }
 
 /** Streams over one connection until it ends or is obsolete. Throws if it fails or makes no progress. */
-async function superviseConnection({ services, stream, isObsolete, patience, ...callbacks }: SupervisedStream) {
+async function superviseConnection({ services, stream, isObsolete, patience, onSlow, ...callbacks }: SupervisedStream) {
   const { source, slot } = stream
   const ended = new AbortController()
   let activeAt = performance.now()
+  let transferDueAt = 0
 
+  const onTransfer = (bytes: number) => {
+    transferDueAt = performance.now() + bytes / MIN_BYTES_PER_MS
+  }
   const onStored = (position: StreamedPosition) => {
     if (ended.signal.aborted) return
     activeAt = performance.now()
+    transferDueAt = 0
     callbacks.onStored(position)
   }
   const streaming = (async () => {
     const archive = await openArchive(services, source)
     const { pointInTime } = await services.driver(source)
-    await pointInTime?.streamWal?.({ ...callbacks, archive, slot, signal: ended.signal, onStored })
+    await pointInTime?.streamWal?.({ ...callbacks, archive, slot, signal: ended.signal, onStored, onTransfer })
   })()
 
   // A request to a silent disk cannot be cancelled, so the connection is abandoned if it does not end.
   const interrupted = Promise.withResolvers<void>()
   const timer = setInterval(() => {
     if (isObsolete()) return interrupted.resolve()
-    if (performance.now() - activeAt < patience.stallMs) return
+    const now = performance.now()
+    if (now < transferDueAt && now - activeAt > SLOW_MS) onSlow()
+    if (now - Math.max(activeAt, transferDueAt) < patience.stallMs) return
     interrupted.reject(new Error(`the receiver made no progress for ${patience.stallMs / 1000} s, and was restarted`))
     patience.stallMs = Math.min(2 * patience.stallMs, STALL_MS.last)
   }, 500)
@@ -164,6 +183,37 @@ async function openArchive({ config, store }: Services, source: string) {
     recipients: listRecipients(config.encryption),
     identityFile: config.encryption.identityFile,
   }
+}
+
+/**
+ * Probes the server until `signal` aborts, and starts a base backup if a replay needs one. It runs beside the
+ * connection, so that it also works while the server is idle or refuses the receiver. Never throws.
+ */
+async function watchServer(
+  getServices: () => Services,
+  stream: WalStream,
+  signal: AbortSignal,
+  report: (problems: ServerProblem[]) => void,
+): Promise<void> {
+  const { source } = stream
+  let lastBackup = { id: '', at: 0 }
+  const probe = async (services: Services) => {
+    requireStream(services, stream)
+    const problems = await readServerProblems(services.config, services, source)
+    if (signal.aborted) return
+    report(problems)
+
+    const outdated = problems.find(({ kind }) => kind === 'baseOutdated')
+    if (!outdated || problems.some(({ kind }) => kind === 'backup')) return
+    // The detail names the libraries and the newest base backup.
+    const id = `libraries-${hash('sha256', outdated.detail).slice(0, 12)}`
+    if (id === lastBackup.id && performance.now() - lastBackup.at < RETRY_MS.backup) return
+    await startBaseBackup(services, source, id, outdated.detail)
+    lastBackup = { id, at: performance.now() }
+  }
+  // A server that does not answer keeps its last problems. The receiver reports that it is down.
+  do await probe(getServices()).catch(() => {})
+  while (await delay(SERVER_PROBE_MS, true, { signal, ref: false }).catch(() => false))
 }
 
 /** Returns a function that runs `backUpAfterGap` in the background for each new range of WAL, until that has a backup. */
@@ -197,11 +247,17 @@ async function backUpAfterGap(services: Services, source: string, position: Stre
   if (isCovered) return true
 
   const description = `no earlier backup leads to the WAL from ${position.firstWal} on`
+  await startBaseBackup(services, source, `gap-${position.systemId}-${position.firstWal}`, description)
+  return false
+}
+
+/** Starts a verified base backup, unless one with this `id` is running or has succeeded. */
+async function startBaseBackup(services: Services, source: string, id: string, description: string): Promise<void> {
   const input: WorkflowInput<'backup'> = { source, kind: 'full', verify: 'full', wait: true, description }
   await services.client.workflow
     .start('backup', {
       taskQueue: CONTROL_QUEUE,
-      workflowId: `backup/${source}/gap-${position.systemId}-${position.firstWal}`,
+      workflowId: `backup/${source}/${id}`,
       workflowIdReusePolicy: 'ALLOW_DUPLICATE_FAILED_ONLY',
       args: [input],
       memo: { startedBy: 'WAL streaming' },
@@ -209,5 +265,4 @@ async function backUpAfterGap(services: Services, source: string, position: Stre
     .catch((error: unknown) => {
       if (!(error instanceof WorkflowExecutionAlreadyStartedError)) throw error
     })
-  return false
 }

@@ -9,9 +9,10 @@ import { listSourceHosts } from '../../src/config/sites.ts'
 import { getSourceConfig, type Services, getSourceRepositories } from '../runtime/services.ts'
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
+import { createServerProbe } from '../../src/monitoring/status/server-problems.ts'
 import { createArchiverProbe } from '../../src/monitoring/status/archiver-failures.ts'
 import {
-  addArchiverFailure,
+  addServerState,
   createPgbackrestInspector,
   createStoredPointLister,
 } from '../../src/monitoring/status/recovery-windows.ts'
@@ -29,6 +30,7 @@ export function createPitrActivities(services: Services) {
   const listDirs = ({ source, instance }: InstanceRef) => listInstanceDirs(instanceDir(services, source, instance))
   const inspectPgbackrest = createPgbackrestInspector()
   const probeArchiver = createArchiverProbe(services.config, services)
+  const probeServer = createServerProbe(services.config, services)
   return {
     /** Selects the base backup and its repository. */
     planRecovery: withContext((query: BaseBackupQuery, { host }) => findBaseBackup(services, query, host)),
@@ -60,14 +62,15 @@ export function createPitrActivities(services: Services) {
         const { pointInTime } = await services.repositoryDriver(source, host, repository)
         return pointInTime?.window?.(createStoredPointLister(services, source, [repository]))
       }
-      const [inspections, archiverFailure] = await Promise.all([
+      const [inspections, archiverFailure, serverProblems] = await Promise.all([
         isArchiverOnly
           ? Object.fromEntries(repositories.map((repository) => [repository, {}]))
           : inspectPgbackrest(query, readWindows),
         // A request without repositories only tests whether this host answers.
         repositories.length > 0 ? probeArchiver(source) : undefined,
+        repositories.length > 0 ? probeServer(source) : undefined,
       ])
-      return addArchiverFailure(inspections, archiverFailure)
+      return addServerState(inspections, { archiverFailure, serverProblems })
     }),
 
     /**

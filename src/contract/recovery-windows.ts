@@ -1,5 +1,6 @@
 /** The recovery windows that the worker of a database host reports. */
 import { getWindowEnd, type RecoveryWindow, type RecoveryWindows } from '../core/wal/pitr-plan.ts'
+import type { ServerProblem } from './server-problems.ts'
 import type { StreamedPosition } from './wal-stream.ts'
 
 /**
@@ -35,6 +36,8 @@ export interface WalInspection {
   problem?: string
   /** The reason why the live server does not archive its WAL. Absent if it does, or if it was not asked. */
   archiverFailure?: string
+  /** Other problems of the live server. Absent if it has none, or if it was not asked. */
+  serverProblems?: ServerProblem[]
 }
 
 /** The inspections of one source, by the name of the repository. */
@@ -44,6 +47,6 @@ export type WalInspections = Record<string, WalInspection>
 export interface WindowQuery {
   source: string
   repositories: string[]
-  /** If true, only the archiver of the live server is checked, and the repositories are not read. */
+  /** If true, only the live server is checked, and the repositories are not read. */
   isArchiverOnly?: boolean
 }

@@ -1,10 +1,11 @@
 /** The input, signal and heartbeat of the workflow that streams the WAL of a source. */
+import type { ServerProblem } from './server-problems.ts'
 
 export const STREAM_WAL = 'streamWal'
 /** Ends the streaming and drops its slot. A cancellation leaves the slot. */
 export const REMOVE_STREAM_SIGNAL = 'remove'
 
-/** The `application_name` of a receiver. */
+/** The `application_name` of a receiver. While it streams, a space and the name of its slot follow. */
 export const WAL_RECEIVER_NAME = 'holdfast WAL receiver'
 
 /** A source that streams, its replication slot, and the host whose worker receives the WAL, if it needs a certain one. */
@@ -28,8 +29,12 @@ export interface StreamedPosition {
 export interface WalStreamState {
   /** When new WAL was last stored, or the server last confirmed that it has none to send (ISO 8601). */
   activeAt?: string
+  /** When a large transfer was last seen to be slow, but not yet overdue (ISO 8601). */
+  slowAt?: string
   position?: StreamedPosition
   /** The error that ended the last connection. */
   failure?: string
   slotWarning?: string
+  /** The last answer of the server. */
+  serverProblems?: ServerProblem[]
 }

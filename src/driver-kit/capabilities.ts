@@ -14,6 +14,7 @@ import type { BackupOutput } from '../core/records/driver-results.ts'
 import type { WalPrunePlan } from '../core/wal/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
 import type { WritableWalArchive } from '../repository/wal/push.ts'
+import type { ServerProblem } from '../contract/server-problems.ts'
 import type { StreamedPosition } from '../contract/wal-stream.ts'
 
 /**
@@ -49,6 +50,17 @@ export interface WalStreamRequest {
   /** Called after each upload, and repeatedly while the server is idle. */
   onStored(position: StreamedPosition): void
   onSlotChecked(warning: string | undefined): void
+  /** Called when the receiver starts to handle this many bytes of WAL. An upload reports nothing until it ends. */
+  onTransfer?(bytes: number): void
+}
+
+/** What a probe of the live server must know about the installation. */
+export interface ServerProbeRequest {
+  signal: AbortSignal
+  /** The replication slots of all configured sources. */
+  ownSlots: readonly string[]
+  /** Returns the source's newest backup, if any. Called only if needed, because it lists the repository. */
+  readNewestBackup(): Promise<Manifest | undefined>
 }
 
 /** The point-in-time recovery capability, for engines that can replay a log up to a target position. */
@@ -79,6 +91,11 @@ export interface PointInTime<C> {
    * reached.
    */
   findArchiverFailure?(source: SourceContext<C>, signal: AbortSignal): Promise<string | undefined>
+  /**
+   * Asks the live server what will break the next base backup or a replay. Cheap enough to be called twice a minute.
+   * Throws if the server cannot be reached.
+   */
+  findServerProblems?(source: SourceContext<C>, request: ServerProbeRequest): Promise<ServerProblem[]>
   /** Streams the live server's WAL until the server stops. Throws if the connection or the store fails. */
   streamWal?(source: SourceContext<C>, request: WalStreamRequest): Promise<void>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */

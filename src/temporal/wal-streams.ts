@@ -66,21 +66,43 @@ export async function terminateWalStreams({ workflow }: Client): Promise<void> {
 }
 
 /** The position of a stream, and the reason why its WAL does not reach the repository, or soon may not. */
-export type StreamHealth = Pick<WalStreamState, 'position' | 'failure'> & { isStopped?: boolean }
+export type StreamHealth = Pick<WalStreamState, 'position' | 'failure' | 'serverProblems'> & { isStopped?: boolean }
 
 /** Reads the receiver's last heartbeat. Throws if Temporal cannot be reached. */
 export async function readStreamHealth(client: Client, stream: WalStream): Promise<StreamHealth> {
   const run = await describeActive(client, getWorkflowId(stream))
   if (!run) return { isStopped: true, failure: 'WAL streaming is not started: run holdfast up, or holdfast apply' }
   const [state = {}] = readActivityProgress(run) as WalStreamState[]
-  const startedAt = run.startTime.toISOString()
-  const { activeAt = startedAt, position, failure, slotWarning } = state
-  const { completeAt = startedAt } = position ?? {}
+  return assessStream(state, run.startTime.toISOString(), Date.now())
+}
 
-  const problems = []
-  const isStopped = Date.now() - Date.parse(activeAt) > MAX_SILENCE_MS
-  if (isStopped) problems.push(`no WAL was streamed since ${activeAt}`, failure)
-  else if (Date.now() - Date.parse(completeAt) > MAX_LAG_MS)
-    problems.push(`streaming is behind the server, and has stored all WAL only up to ${completeAt}`)
-  return { position, isStopped, failure: [...problems, slotWarning].filter(Boolean).join('; ') || undefined }
+/**
+ * Tells a stream that has stopped from one that is only behind.
+ *
+ * @param startedAt - The start of the workflow (ISO 8601).
+ * @param now - The current time in epoch milliseconds.
+ */
+export function assessStream(state: WalStreamState, startedAt: string, now: number): StreamHealth {
+  const { activeAt = startedAt, slowAt, position, failure, slotWarning } = state
+  const { completeAt = startedAt } = position ?? {}
+  const isOlder = (time: string, ms: number) => now - Date.parse(time) > ms
+
+  const isUploading = slowAt !== undefined && !failure && !isOlder(slowAt, MAX_SILENCE_MS)
+  const isStopped = isOlder(activeAt, MAX_SILENCE_MS) && !isUploading
+  const problems = isStopped ? [`no WAL was streamed since ${activeAt}`, failure] : []
+
+  // A slow upload may also be a stuck one, so it is reported as early.
+  const maxLagMs = slowAt !== undefined && slowAt > completeAt ? MAX_SILENCE_MS : MAX_LAG_MS
+  const serverProblems = [...(state.serverProblems ?? [])]
+  if (!isStopped && isOlder(completeAt, maxLagMs))
+    serverProblems.push({
+      kind: 'lag',
+      name: 'streaming',
+      detail: position?.completeAt
+        ? `all WAL is stored only up to ${completeAt}`
+        : `the receiver has not caught up since ${startedAt}`,
+      next: 'if it does not catch up, check the speed of the connection to the repository',
+    })
+  const reason = [...problems, slotWarning].filter(Boolean).join('; ') || undefined
+  return { position, isStopped, failure: reason, serverProblems }
 }

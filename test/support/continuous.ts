@@ -20,13 +20,16 @@ import { createVersionedBucket } from './thief.ts'
 export const SOURCE = 'whole-server'
 export type ContinuousInstallation = Awaited<ReturnType<typeof openContinuous>>
 
-export async function openContinuous({ version }: Pick<ClusterOptions, 'version'> = {}) {
+export async function openContinuous({
+  version,
+  segmentMb = 1,
+}: Pick<ClusterOptions, 'version'> & { segmentMb?: number } = {}) {
   const home = await createAccessibleTempDir('hf-home-')
   const file = join(home, 'holdfast.yaml')
   /** The temporary folder of `holdfast up`. */
   const tempDir = await createAccessibleTempDir('hf-tmp-')
-  const settings = { wal_keep_size: '0', min_wal_size: '4MB', max_wal_size: '16MB' }
-  const cluster = await createCluster({ version, dbname: 'orders', initdb: ['--wal-segsize=1'], settings })
+  const settings = { wal_keep_size: '0', min_wal_size: `${4 * segmentMb}MB`, max_wal_size: `${16 * segmentMb}MB` }
+  const cluster = await createCluster({ version, dbname: 'orders', initdb: [`--wal-segsize=${segmentMb}`], settings })
   await cluster.query('create role backup login bypassrls in role pg_read_all_data, pg_read_all_settings')
   await cluster.query('create table invoices (id int primary key, note text)', 'orders')
   let up: RunningUp | undefined
@@ -53,12 +56,17 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
     ...{ home, tempDir, cluster, cli, init, editConfig, start },
     kill: async () => up?.stop('SIGKILL'),
 
-    /** Prepares the server as the manual says, and waits for the first backups. */
+    /** Prepares the server as the manual says, and waits for the first backups. Returns the output of `init`. */
     async install(adjust: Parameters<typeof editConfig>[0] = () => {}) {
       const manual = await readFile(join(import.meta.dirname, '../../docs/streaming.md'), 'utf8')
-      const statements = /```sql\n(.*?)```/s.exec(manual)?.[1]?.replace('10GB', '16MB').split('\n') ?? []
+      const statements =
+        /```sql\n(.*?)```/s
+          .exec(manual)?.[1]
+          ?.replace('10GB', `${16 * segmentMb}MB`)
+          .split('\n') ?? []
       for (const statement of [...statements, 'select pg_reload_conf()']) await cluster.query(statement)
-      await until(async () => (await init()).code === 0, { timeoutMs: 60_000, label: 'init to accept the server' })
+      const tryInit = () => init().then((result) => result.code === 0 && result)
+      const initialized = await until(tryInit, { timeoutMs: 60_000, label: 'init to accept the server' })
       await postponeInitSchedules(file)
       const address = `127.0.0.1:${await freePort()}`
       await editConfig((config) => {
@@ -69,6 +77,7 @@ export async function openContinuous({ version }: Pick<ClusterOptions, 'version'
       const { waitFor, output } = await start()
       await waitFor('The first backups ')
       if (!output().includes('The first backups are done')) throw new Error(output())
+      return initialized
     },
 
     async readStatus(): Promise<{ health: string; window?: RecoveryWindows }> {

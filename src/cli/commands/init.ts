@@ -125,7 +125,7 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
   if (isContinuous) {
     if (!server)
       throw errors.inputInvalid('--continuous needs a server', { object: '--connection', next: INIT_EXAMPLE })
-    await requireStreamableServer(server)
+    server = { ...server, warnings: [...server.warnings, ...(await requireStreamableServer(server))] }
   }
   const isServerMissing = !server && connection !== false
   const isFrequent = frequent ?? (server !== undefined && !isContinuous && (await askForFrequentBackups(context)))

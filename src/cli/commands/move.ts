@@ -1,4 +1,4 @@
-/** Implements `repository move`. It uses Temporal only to wait for running backups, and works without it. */
+/** Implements `repository move`. It uses Temporal only to wait for runs that write, and works without it. */
 import { readFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'
@@ -9,7 +9,6 @@ import { isLastValid } from '../../config/last-valid.ts'
 import { loadConfig, loadConfigText } from '../../config/load.ts'
 import { getConfigEntry, listEngineRepositories } from '../../config/lookup.ts'
 import type { Config, RepositoryConfig } from '../../config/schema.ts'
-import type { WorkflowType } from '../../contract/inputs.ts'
 import { errors, EXIT, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
 import { formatBytes, formatList, formatShortList, plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -22,6 +21,7 @@ import { initRepository, openStore, replaceRepositoryMarker } from '../../reposi
 import { CHECK_MAX_AGE_MS, readRepositoryMarker, REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
 import { STORE_INDEPENDENT_SETTINGS } from '../../repository/config.ts'
 import { formatWarnings } from '../../temporal/runs/format.ts'
+import { listWritingRuns } from '../../temporal/runs/writing-runs.ts'
 import { type CommandContext, withClientOf, withInterruptSignal } from '../context.ts'
 import { type NewLocation, parseNewLocation, storeCredentials } from '../../repository/new-location.ts'
 import { getTraits } from '../../drivers/registry.ts'
@@ -33,17 +33,6 @@ interface MoveRequest {
   /** False if the user passed `--no-wait`. */
   wait: boolean
 }
-
-/** The workflows that would fail if the old store were closed while they run. */
-const WRITING_WORKFLOWS: WorkflowType[] = [
-  'backup',
-  'backupSet',
-  'verifyRestore',
-  'retention',
-  'replicate',
-  'importBackups',
-  'rotateKeys',
-]
 
 /**
  * Moves a repository, and switches the configuration to the new store. Returns exit code 3 (degraded) if the user has
@@ -178,10 +167,9 @@ async function copyRepository(
 
 /** Waits until no run writes to a repository. Without Temporal, no run is in progress. */
 async function awaitIdle({ output }: CommandContext, { temporal }: Config, signal: AbortSignal): Promise<void> {
-  const query = `ExecutionStatus = 'Running' AND WorkflowType IN (${WRITING_WORKFLOWS.map((type) => `'${type}'`).join(', ')})`
   await withClientOf(temporal, async (client) => {
     for (;;) {
-      const runs = await Array.fromAsync(client.workflow.list({ query }), ({ workflowId }) => workflowId)
+      const runs = await listWritingRuns(client)
       if (runs.length === 0) return
       output.progress(`Waiting for ${formatShortList(runs)}; --no-wait skips this`)
       await delay(1_000, undefined, { signal })

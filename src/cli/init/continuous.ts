@@ -1,7 +1,9 @@
 /** The part of `init --continuous` that checks the server and writes the source whose WAL is streamed. */
 import { errors } from '../../core/errors.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import type { DiscoveredServer } from '../../monitoring/doctor/find-server-and-databases.ts'
 import { formatConnection, queryRow, withClient } from '../../postgres/connection/client.ts'
+import { findIdleSlots } from '../../postgres/replication/idle-slots.ts'
 import { checkStreaming } from '../../postgres/replication/stream-slot.ts'
 import { requiredCheck } from '../../driver-kit/checks.ts'
 
@@ -17,9 +19,10 @@ export function selectAdminDatabase({ databases }: DiscoveredServer): string {
 /**
  * Checks that a server allows base backups and WAL streaming. Changes nothing.
  *
+ * @returns A warning for each slot that an earlier installation may have left.
  * @throws SOURCE_UNFIT with all changes that its administrator must make.
  */
-export async function requireStreamableServer(server: DiscoveredServer): Promise<void> {
+export async function requireStreamableServer(server: DiscoveredServer): Promise<Warning[]> {
   const { address: object, provider, params, version } = server
   if (provider)
     throw errors.sourceUnfit(`Cannot stream the WAL of ${object}: ${provider} allows no physical replication`, {
@@ -29,26 +32,19 @@ export async function requireStreamableServer(server: DiscoveredServer): Promise
 
   // Other commands start without loading the driver.
   const { checkBasebackupSupport } = await import('../../drivers/postgres-physical/basebackup/engine.ts')
-  const { checkFunctionPrivileges } = await import('../../drivers/postgres-physical/preflight.ts')
+  const { checkFunctionPrivileges, checkSizePrivilege } = await import('../../drivers/postgres-physical/preflight.ts')
   const dbname = selectAdminDatabase(server)
   const connection = formatConnection({ ...params, dbname })
   const checks = await withClient(connection, { isDirect: true }, async (client) => {
-    type Facts = { role: string } & Record<'isPrimary' | 'canSeeSizes' | 'canCheckpoint', boolean>
-    const { role, isPrimary, canSeeSizes, canCheckpoint } = await queryRow<Facts>(
+    type Facts = { role: string } & Record<'isPrimary' | 'canCheckpoint', boolean>
+    const { role, isPrimary, canCheckpoint } = await queryRow<Facts>(
       client,
       `select quote_ident(current_user) as role, not pg_is_in_recovery() as "isPrimary",
-        coalesce(pg_has_role(to_regrole('pg_checkpoint')::oid, 'usage'), true) as "canCheckpoint",
-        pg_has_role('pg_read_all_stats', 'usage') or bool_and(has_database_privilege(d.oid, 'connect')) as "canSeeSizes"
-       from pg_database d`,
+        coalesce(pg_has_role(to_regrole('pg_checkpoint')::oid, 'usage'), true) as "canCheckpoint"`,
     )
     return [
       requiredCheck('primary', isPrimary, 'the server is a standby', 'connect to its primary'),
-      requiredCheck(
-        'sizes',
-        canSeeSizes,
-        `${role} may not read all database sizes`,
-        `grant pg_read_all_stats to ${role}`,
-      ),
+      await checkSizePrivilege(client),
       requiredCheck(
         'checkpoint',
         canCheckpoint,
@@ -67,6 +63,9 @@ export async function requireStreamableServer(server: DiscoveredServer): Promise
       object,
       next: `make these changes as a superuser, in the database ${dbname}, and repeat the command. If you may not, use --frequent instead of --continuous`,
     })
+
+  const slots = await findIdleSlots(connection, [], AbortSignal.timeout(30_000))
+  return toWarnings('leftover', ...slots.map(({ detail, next }) => `${detail}. Next: ${next}`))
 }
 
 /** The section `archives` of the configuration. */

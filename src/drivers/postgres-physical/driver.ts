@@ -22,6 +22,7 @@ import { pgbackrestEngine } from './pgbackrest/engine.ts'
 import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
 import { restore } from './restore.ts'
+import { findServerProblems, readWalLibraries } from './server-problems.ts'
 import { verify } from './verify.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
 import { describeHistory } from './backup-history.ts'
@@ -61,6 +62,9 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       const settings = await withClient(job.connection, {}, (client) =>
         readServerSettings(client, config.verify.checks),
       )
+      const { managers, preloaded } = await withClient(job.connection, {}, readWalLibraries)
+      // A replay can load these libraries only if the settings name them.
+      const walLibraries = managers.length > 0 && preloaded !== null && { walResourceManagers: managers }
       const external = await withClient(job.connection, {}, (client) =>
         storeExternalConfiguration(job, client, missingConfigFiles),
       )
@@ -70,7 +74,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         artifacts: [...output.artifacts, ...stored],
         storedBytes:
           output.storedBytes && stored.reduce((sum, { storedBytes }) => sum + storedBytes, output.storedBytes),
-        consistency: { ...output.consistency, ...history, preloads: settings.preloads },
+        consistency: { ...output.consistency, ...history, ...walLibraries, preloads: settings.preloads },
         warnings: [...output.warnings, ...warnings],
         omissions: [...(await listPhysicalOmissions(job.connection, job.signal)), ...external.omissions],
       }
@@ -90,6 +94,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         const archiver = engine.describeArchiver(config)
         return archiver && findArchiverFailure(connection, archiver, signal)
       },
+      findServerProblems,
       ...engine.pointInTime,
     },
   }

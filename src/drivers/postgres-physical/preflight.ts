@@ -69,6 +69,18 @@ export const describeCluster = (target: Client | string): Promise<ClusterSummary
      from pg_control_system()`,
   )
 
+/** Checks that the role may read the size of every database, as {@link describeCluster} does. */
+export async function checkSizePrivilege(client: Client): Promise<SourcePreflightCheck> {
+  const { role, canSeeSizes } = await queryRow<{ role: string; canSeeSizes: boolean }>(
+    client,
+    `select quote_ident(current_user) as role,
+      pg_has_role('pg_read_all_stats', 'usage') or bool_and(has_database_privilege(d.oid, 'connect')) as "canSeeSizes"
+     from pg_database d`,
+  )
+  const detail = `${role} may ${canSeeSizes ? '' : 'not '}read all database sizes`
+  return requiredCheck('sizes', canSeeSizes, detail, `grant pg_read_all_stats to ${role}`)
+}
+
 /**
  * Checks that the role may call the server functions that a backup uses. Only `pg_switch_wal` is required. The other
  * functions only enable additional verification checks.

@@ -29,7 +29,7 @@ const STATE_SQL = `select coalesce(nullif(current_setting('synchronous_standby_n
     current_setting('cluster_name') as "clusterName", (select setting from pg_settings where name = 'primary_conninfo') as conninfo,
     (select coalesce(json_agg(json_build_object('name', r.application_name, 'isStreaming', r.state = 'streaming',
         'isOtherSite', exists (select from pg_replication_slots where slot_name = $1 and active_pid = r.pid))), '[]')
-      from pg_stat_replication r where r.application_name <> '${WAL_RECEIVER_NAME}') as standbys,
+      from pg_stat_replication r where r.application_name not like '${WAL_RECEIVER_NAME}%') as standbys,
     array(select format('synchronous_commit is %s', setting) from pg_settings
         where name = 'synchronous_commit' and setting not in ${WAITING_LEVELS}
       union all select format('the synchronous_commit of the server is hidden by a setting of the %s', source) from pg_settings

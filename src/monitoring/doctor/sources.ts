@@ -41,6 +41,7 @@ import { siteConnectionString, resolveSiteBinDir, type Site } from '../../failov
 import type { EngineRepository } from '../../driver-kit/description.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/config-file.ts'
+import { readServerProblems } from '../status/server-problems.ts'
 import { checkSiteLoss } from '../status/site-loss.ts'
 import { createConnection } from '../../util/network/temporal-connection.ts'
 import type { OpenedServices } from '../status/opened-services.ts'
@@ -111,6 +112,13 @@ export async function checkSources(
         }
       })
     }
+
+    // Without a preflight, the server is unreachable or belongs to another host, which was reported above.
+    if (reported.size > 0 && getTraits(source).archivesWal)
+      await recorder.guard(name, 'server', async () => {
+        for (const problem of await readServerProblems(config, services, name))
+          if (!reported.has(`${problem.name} false`)) recorder.fail(name, problem.name, problem.detail, problem.next)
+      })
   }
 }
 

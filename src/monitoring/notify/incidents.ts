@@ -148,6 +148,10 @@ function customerSwitchIncidents(run: RunListing, status: GroupOverview, service
 const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
   noPrimary: 'Clients probably cannot write. A failover needs an approval, and its plan shows the possible loss.',
   twoPrimaries: 'Writes to the old primary do not reach the new one.',
+  streamingBehind: 'If the server were lost now, the writes that are not stored yet would be lost too.',
+  replayBlocked: "A recovery of any database of this server stops at the library's first WAL record.",
+  baseBackupBlocked: 'The existing backups are not affected.',
+  slotIdle: 'Backups are not affected, but the slot can take disk space on the server.',
   archiverFailing: 'New writes cannot be recovered, and pg_wal grows until archiving works again or the disk is full.',
   walGap: 'Point-in-time recovery cannot reach a time inside a gap. Later backups are not affected.',
   repositoryUnreachable: 'Backups to this repository and restores from it fail.',
@@ -172,7 +176,7 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
 }
 
 /** The health problems whose description changes as time passes. Such a change must not trigger a new message. */
-const TIME_DEPENDENT_REASONS: readonly HealthReason['code'][] = ['backupStale', 'dataOutdated']
+const TIME_DEPENDENT_REASONS: readonly HealthReason['code'][] = ['backupStale', 'dataOutdated', 'streamingBehind']
 
 const incidentId = ({ code, subject }: HealthReason): string => [REASONS[code].topic, subject ?? []].flat().join('/')
 

@@ -106,7 +106,7 @@ export function createOverviewCollector(
         const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(
           newestFirst,
         )
-        const { wal, problem, archiverFailure } = combineInspections(inspections)
+        const { wal, problem, archiverFailure, serverProblems } = combineInspections(inspections)
         const verified = findNewestVerified(points)
         const cacheKey = `${verified?.id}/${verified?.verification?.at}`
         const restoreSeconds =
@@ -121,6 +121,7 @@ export function createOverviewCollector(
           ...describeWarmStandby(settings, standbyRuns.get(source), points, now, copies.get(source)),
           withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
           archiverFailure,
+          serverProblems,
           repositories,
           dropped: describeDrop(config, source),
           ...(isUnscheduled(config, source) && { isUnscheduled: true }),

@@ -21,6 +21,7 @@ import { findRepairCommand, type Observations, type Remedy, type SourceFacts } f
 import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
 import { walReasons } from './wal-reasons.ts'
+import { serverReasons } from './server-reasons.ts'
 import { warmStandbyReasons } from './warm-standbys.ts'
 import { repositoryReasons } from './repository-reasons.ts'
 import { missingProgramReasons } from './missing-programs.ts'
@@ -162,7 +163,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   for (const facts of observed.sources.filter((source) => !source.isUnknown && !isInWrongRepository(source)))
     for (const find of facts.dropped
       ? [dropReasons]
-      : [backupReasons, contentReasons, walReasons, replicaReasons, siteReasons, warmStandbyReasons])
+      : [backupReasons, contentReasons, walReasons, serverReasons, replicaReasons, siteReasons, warmStandbyReasons])
       for (const reason of find(facts, observedAt))
         yield { ...reason, subject: facts.source, isAboutSource: true, affects: [facts.source] }
   yield* missingProgramReasons(observed.missingPrograms)

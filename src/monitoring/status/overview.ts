@@ -2,6 +2,7 @@
  * Defines the observed state of sources, runs and the installation, from which health.ts derives the verdict. Performs
  * no I/O.
  */
+import type { ServerProblem } from '../../contract/server-problems.ts'
 import { findVerificationInterval } from '../../config/merge-retention-settings.ts'
 import type { SourceConfig } from '../../config/schema.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
@@ -104,6 +105,8 @@ export interface SourceFacts extends SourceStatus {
   walGaps?: number
   /** The reason why the live server does not archive its WAL. */
   archiverFailure?: string
+  /** Other problems of the live server, such as a change that will break the next base backup. */
+  serverProblems?: ServerProblem[]
   /** The backup activity on each of the last 91 days, oldest first. */
   days: DayState[]
   /** When the next backup is due. */

@@ -14,7 +14,7 @@ import {
 } from '../../config/lookup.ts'
 import type { Config, SourceConfig } from '../../config/schema.ts'
 import { findSourceGroup, listSiteNames, listSourceHosts, listSourceNodes } from '../../config/sites.ts'
-import { CONTROL_QUEUE, hostQueue } from '../../contract/queues-and-roles.ts'
+import { CONTROL_QUEUE, DATA_QUEUE, hostQueue } from '../../contract/queues-and-roles.ts'
 import type { WalInspection, WalInspections, WindowQuery } from '../../contract/recovery-windows.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { parseDurationSeconds } from '../../core/format.ts'
@@ -95,13 +95,17 @@ export const createStoredPointLister =
     )
   }
 
-/** Returns the inspections with `archiverFailure` set on each. */
-export const addArchiverFailure = (inspections: WalInspections, archiverFailure: string | undefined): WalInspections =>
-  archiverFailure === undefined
-    ? inspections
-    : Object.fromEntries(
-        Object.entries(inspections).map(([repository, found]) => [repository, { ...found, archiverFailure }]),
-      )
+type ServerState = Pick<WalInspection, 'archiverFailure' | 'serverProblems'>
+
+/** Returns the inspections with the problems of the live server, if any, set on each. */
+export function addServerState(inspections: WalInspections, state: ServerState): WalInspections {
+  const { archiverFailure, serverProblems = [] } = state
+  const added = {
+    ...(archiverFailure !== undefined && { archiverFailure }),
+    ...(serverProblems.length > 0 && { serverProblems }),
+  }
+  return Object.fromEntries(Object.entries(inspections).map(([name, found]) => [name, { ...found, ...added }]))
+}
 
 async function inspect(read: WindowReader, inspectedAt = Date.now()): Promise<WalInspection> {
   try {
@@ -148,6 +152,9 @@ export function createPgbackrestInspector(maxWaitMs = 6_000) {
     })
 }
 
+/** In a list of hosts, stands for any data worker. */
+const ANY_DATA_WORKER = ''
+
 /** Asks the workers of the hosts. Returns an empty object if none answers. */
 async function askHosts(
   { config: { temporal }, client }: CollectorOptions,
@@ -158,8 +165,9 @@ async function askHosts(
   let asked: Promise<WalInspections | undefined> | undefined
   const ask = async (): Promise<WalInspections | undefined> => {
     const connected = await client()
+    const queues = all.map((host) => (host === ANY_DATA_WORKER ? DATA_QUEUE : hostQueue(host)))
     const workers = await Promise.all(
-      [CONTROL_QUEUE, ...all.map(hostQueue)].map((queue) => countWorkers(connected, temporal.namespace, queue)),
+      [CONTROL_QUEUE, ...queues].map((queue) => countWorkers(connected, temporal.namespace, queue)),
     )
     const hosts = all.filter((_, index) => workers[0] && workers[index + 1])
     if (hosts.length === 0) return {}
@@ -224,7 +232,8 @@ export function combineInspections(inspections: WalInspections): WalInspection {
   const end = Math.max(...all.map(findWindowEnd))
   const wal = all.find((found) => found.wal && findWindowEnd(found) >= end - MINUTE_MS)?.wal
   const { archiverFailure } = all.find((found) => found.archiverFailure) ?? {}
-  return { wal, problem: all.find(({ problem }) => problem)?.problem, archiverFailure }
+  const { serverProblems } = all.find((found) => found.serverProblems) ?? {}
+  return { wal, problem: all.find(({ problem }) => problem)?.problem, archiverFailure, serverProblems }
 }
 
 interface InspectionRequest {
@@ -353,12 +362,12 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   return async (source: string, request: InspectionRequest = {}): Promise<WalInspections> => {
     const stream = findWalStream(config, source)
     const askArchiver = async (): Promise<StreamHealth> =>
-      stream ? inspectStream(stream, request) : { failure: await inspectArchiver(source, request) }
+      stream ? inspectStream(stream, request) : inspectArchiver(source, request)
     const [archived, health] = await Promise.all([
       readCached(source, request),
       request.skipsArchiver ? undefined : askArchiver(),
     ])
-    const found = { ...addArchiverFailure(archived, health?.failure) }
+    const found = addServerState(archived, { archiverFailure: health?.failure, serverProblems: health?.serverProblems })
 
     // The position says nothing about a replica.
     const own = locateWal(getSourceConfig(config, source))?.all[0] ?? ''
@@ -369,35 +378,42 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 }
 
 /**
- * Returns a function that reports why a source with `engine: basebackup` does not archive its WAL, and never throws.
- * For pgBackRest, the failure is part of the WAL inspection instead, which saves a second request to the database host.
+ * Returns a function that reports why a source with `engine: basebackup` does not archive its WAL, and the other
+ * problems of its server. It never throws. For pgBackRest, both are part of the WAL inspection instead, which saves a
+ * second request to the database host.
  *
  * @param cacheMs - How long an answer is reused.
  */
 function createArchiverInspector(options: CollectorOptions, cacheMs: number) {
   const { config, services, client } = options
   const probe = createArchiverProbe(config, services)
-  const cache = new Map<string, { askedAt: number; failure: string | undefined }>()
+  const cache = new Map<string, { askedAt: number; health: StreamHealth }>()
 
-  const ask = async (source: string, { isOffline }: InspectionRequest): Promise<string | undefined> => {
+  const ask = async (source: string, { isOffline }: InspectionRequest): Promise<StreamHealth> => {
     const settings = getSourceConfig(config, source)
     const { archivesWal, engineRepositories } = getTraits(settings)
-    if (!client || !archivesWal || engineRepositories || findSourceGroup(config, source)) return undefined
+    if (!client || !archivesWal || engineRepositories || findSourceGroup(config, source)) return {}
+    const query = { source, repositories: [settings.repository], isArchiverOnly: true }
+    const askWorker = async (hosts: string[]) => {
+      const answer = isOffline ? undefined : (await askHosts(options, query, hosts))[settings.repository]
+      if (!answer) return cache.get(source)?.health ?? {}
+      return { failure: answer.archiverFailure, serverProblems: answer.serverProblems }
+    }
     // The address of a source with its own worker may be valid only on that worker's machine.
     const hosts = listSourceHosts(config, source)
-    if (hosts.length === 0) return probe(source)
-    const query = { source, repositories: [settings.repository], isArchiverOnly: true }
-    const answer = isOffline ? undefined : (await askHosts(options, query, hosts))[settings.repository]
-    return answer ? answer.archiverFailure : cache.get(source)?.failure
+    if (hosts.length > 0) return askWorker(hosts)
+    // This machine can ask the archiver, but pg_hba.conf and the libraries must suit the worker.
+    const [failure, { serverProblems }] = await Promise.all([probe(source), askWorker([ANY_DATA_WORKER])])
+    return { failure, serverProblems }
   }
 
-  return async (source: string, request: InspectionRequest = {}): Promise<string | undefined> => {
+  return async (source: string, request: InspectionRequest = {}): Promise<StreamHealth> => {
     const { now = Date.now() } = request
     const cached = cache.get(source)
-    if (cached && now - cached.askedAt < cacheMs) return cached.failure
-    const failure = await ask(source, request)
-    cache.set(source, { askedAt: now, failure })
-    return failure
+    if (cached && now - cached.askedAt < cacheMs) return cached.health
+    const health = await ask(source, request)
+    cache.set(source, { askedAt: now, health })
+    return health
   }
 }
 

@@ -56,6 +56,8 @@ export interface ScratchSetup {
  * slow the load.
  */
 const STATEMENT_LOGGING = /^(?:pgaudit|auto_explain)\./
+/** The server function with which a library defines WAL records of its own. */
+const WAL_RECORDS_SYMBOL = 'RegisterCustomRmgr'
 /** Matches the setting names that the syntax of postgresql.conf allows. */
 const FILE_NAME = /^\w+(?:\.\w+)?$/
 /** Matches a library's parameter that names a file, a command or another system. */
@@ -136,7 +138,7 @@ async function addLibrary(
     const hasJobs = code.includes('RegisterBackgroundWorker') || code.includes('RegisterDynamicBackgroundWorker')
     if (hasJobs && isDump) changes['max_worker_processes'] = '0'
     // WAL replay cannot do without a library that has its own record types.
-    else if (hasJobs && !jobsOff && !code.includes('RegisterCustomRmgr'))
+    else if (hasJobs && !jobsOff && !code.includes(WAL_RECORDS_SYMBOL))
       return {
         note: `the restored instance runs without the library ${name}, because its background jobs cannot be disabled`,
       }
@@ -247,6 +249,22 @@ async function findLibrary(binDir: string, name: string): Promise<{ path: string
     return isPlugin ? { path: join(folder, 'plugins', `${name}.so`), entry: `$libdir/plugins/${name}` } : undefined
   }
   return undefined
+}
+
+/**
+ * Returns the libraries of a preload list that the worker lacks, and the installed ones that define WAL records.
+ *
+ * @param binDir - The programs that restores use. If undefined, all libraries are missing.
+ */
+export async function inspectWalLibraries(binDir: string | undefined, list: string) {
+  const missing: string[] = []
+  const withWalRecords: string[] = []
+  for (const name of new Set(splitLibraryList(list).map(toLibraryName))) {
+    const file = binDir === undefined ? undefined : await findLibrary(binDir, name)
+    if (!file) missing.push(name)
+    else if ((await readFile(file.path)).includes(WAL_RECORDS_SYMBOL)) withWalRecords.push(name)
+  }
+  return { missing, withWalRecords }
 }
 
 /**

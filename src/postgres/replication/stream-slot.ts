@@ -71,12 +71,42 @@ export async function checkStreaming(
   connection: string,
   signal: AbortSignal,
 ): Promise<SourcePreflightCheck[]> {
-  type Facts = Record<'role' | 'walLevel', string> & Record<'slots' | 'address', string | null> & { limit: number }
-  const { limit, slots, role, address, walLevel } = await queryRow<Facts>(
+  const { limit, slots, walLevel } = await queryRow<{ limit: number; slots: string | null; walLevel: string }>(
     client,
-    `select ${LIMIT_SQL} as limit, quote_ident(session_user) as role, inet_client_addr()::text as address,
-      current_setting('wal_level') as "walLevel",
+    `select ${LIMIT_SQL} as limit, current_setting('wal_level') as "walLevel",
       (select string_agg(r.slot_name::text, ', ' order by r.slot_name) from pg_replication_slots r) as slots`,
+  )
+  return [
+    requiredCheck(
+      'wal_level',
+      walLevel !== 'minimal',
+      `wal_level is ${walLevel}`,
+      'set wal_level = replica and restart',
+    ),
+    await checkReplicationLogin(client, connection, signal),
+    // Streaming goes on without a slot, so backups can go on too.
+    warningCheck(
+      'max_slot_wal_keep_size',
+      limit >= 0,
+      `max_slot_wal_keep_size ${limit < 0 ? "has no limit, so a slot could fill the server's disk" : `is ${formatBytes(limit)}`}`,
+      `choose a limit that fits the free disk of pg_wal. It applies to every slot of the server (${slots ?? 'it has none yet'}): ${SET_LIMIT}`,
+    ),
+  ]
+}
+
+/**
+ * Checks that pg_hba.conf allows a new replication connection from this machine. An open one outlives a change.
+ *
+ * @param client - A session of `connection`.
+ */
+export async function checkReplicationLogin(
+  client: Client,
+  connection: string,
+  signal: AbortSignal,
+): Promise<SourcePreflightCheck> {
+  const { role, address } = await queryRow<{ role: string; address: string | null }>(
+    client,
+    'select quote_ident(session_user) as role, inet_client_addr()::text as address',
   )
 
   // The server checks pg_hba.conf first. Other checks report the role's attributes and max_wal_senders.
@@ -92,26 +122,10 @@ export async function checkStreaming(
     address && process.env['HOLDFAST_IN_CONTAINER']
       ? ". A container's address can change, so replace it with the range of its network"
       : ''
-
-  return [
-    requiredCheck(
-      'wal_level',
-      walLevel !== 'minimal',
-      `wal_level is ${walLevel}`,
-      'set wal_level = replica and restart',
-    ),
-    requiredCheck(
-      'pg_hba.conf',
-      refusal === undefined,
-      refusal ?? 'pg_hba.conf allows replication',
-      `add this line to pg_hba.conf, and run select pg_reload_conf(): ${hbaLine} scram-sha-256${addressNote}`,
-    ),
-    // Streaming goes on without a slot, so backups can go on too.
-    warningCheck(
-      'max_slot_wal_keep_size',
-      limit >= 0,
-      `max_slot_wal_keep_size ${limit < 0 ? "has no limit, so a slot could fill the server's disk" : `is ${formatBytes(limit)}`}`,
-      `choose a limit that fits the free disk of pg_wal. It applies to every slot of the server (${slots ?? 'it has none yet'}): ${SET_LIMIT}`,
-    ),
-  ]
+  return requiredCheck(
+    'pg_hba.conf',
+    refusal === undefined,
+    refusal ?? 'pg_hba.conf allows replication',
+    `add this line to pg_hba.conf, and run select pg_reload_conf(): ${hbaLine} scram-sha-256${addressNote}`,
+  )
 }

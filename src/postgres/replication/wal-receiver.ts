@@ -18,13 +18,20 @@ const PING_INTERVAL_MS = 1_000
 const MAX_QUEUED_MESSAGES = 64
 const POSTGRES_EPOCH_MS = Date.UTC(2000, 0, 1)
 
-/** Runs `use` with a WAL sender that belongs to no database. Throws the errors of `connect`. */
-export const withWalSender = <T>(connection: string, signal: AbortSignal, use: (sender: Client) => Promise<T>) =>
-  withClient(
-    connection,
-    { signal, applicationName: WAL_RECEIVER_NAME, physicalReplication: { timeout: SENDER_TIMEOUT } },
-    use,
-  )
+/**
+ * Runs `use` with a WAL sender that belongs to no database. Throws the errors of `connect`.
+ *
+ * @param slot - Appears in `pg_stat_replication`, so that other installations can tell that this slot is in use.
+ */
+export function withWalSender<T>(
+  connection: string,
+  signal: AbortSignal,
+  use: (sender: Client) => Promise<T>,
+  slot?: string,
+): Promise<T> {
+  const applicationName = slot ? `${WAL_RECEIVER_NAME} ${slot}` : WAL_RECEIVER_NAME
+  return withClient(connection, { signal, applicationName, physicalReplication: { timeout: SENDER_TIMEOUT } }, use)
+}
 
 /** Returns the server's system identifier, its timeline, and the end of its durable WAL. */
 export async function identifySystem(sender: Client): Promise<{ systemId: string; timeline: number; lsn: bigint }> {
@@ -58,7 +65,7 @@ export async function* receiveWal(
   sender: Client,
   { timeline, from, getStoredLsn }: { timeline: number; from: bigint; getStoredLsn(): bigint },
 ): AsyncGenerator<WalMessage> {
-  const connection = sender.connection as Client['connection'] & { sendCopyFromChunk(chunk: Buffer): void }
+  const { connection } = sender
   const queue: Buffer[] = []
   let arrival = Promise.withResolvers<void>()
   let silentPings = 0
@@ -87,7 +94,7 @@ export async function* receiveWal(
   const ping = () => {
     pingedAt = performance.now()
     if (queue.length === 0 && ++silentPings > MAX_SILENT_PINGS) finish(new Error('the server does not answer'))
-    if (!end) connection.sendCopyFromChunk(encodeStatus(getStoredLsn()))
+    if (!end) sendStatus(sender, getStoredLsn())
   }
 
   try {
@@ -109,6 +116,12 @@ export async function* receiveWal(
   } finally {
     connection.stream.destroy()
   }
+}
+
+/** Tells the server, during `receiveWal`, how far the WAL is stored. Does nothing if the connection is closed. */
+export function sendStatus({ connection }: Client, storedLsn: bigint): void {
+  const copying = connection as Client['connection'] & { sendCopyFromChunk(chunk: Buffer): void }
+  copying.sendCopyFromChunk(encodeStatus(storedLsn))
 }
 
 /** Decodes an XLogData message, which must begin at `position`, or a keepalive. */

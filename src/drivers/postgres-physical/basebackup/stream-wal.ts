@@ -19,6 +19,7 @@ import {
   identifySystem,
   readTimelineHistory,
   receiveWal,
+  sendStatus,
   withWalSender,
 } from '../../../postgres/replication/wal-receiver.ts'
 import { listIdentifiedWalFiles, selectClusterFiles } from '../../../repository/wal/clusters.ts'
@@ -34,6 +35,8 @@ const PIECE_INTERVAL_MS = 8_000
 /** A segment with this many pieces is ended, because a recovery downloads each piece separately. */
 const MAX_PIECES = 100
 const SLOT_INTERVAL_MS = 30_000
+/** A third of the time after which the server ends a silent connection. */
+const KEEPALIVE_INTERVAL_MS = 10_000
 const UNDEFINED_FILE = '58P01'
 
 type StreamJob = WalStreamRequest & { connection: string }
@@ -159,7 +162,8 @@ async function streamFrom(
     }
     try {
       const span = { timeline, from: Math.max(from, start), to, onStored }
-      if (!(await withWalSender(job.connection, job.signal, (sender) => streamSpan(job, sender, server, span)))) break
+      const stream = (sender: Client) => streamSpan(job, sender, server, span)
+      if (!(await withWalSender(job.connection, job.signal, stream, job.slot))) break
     } catch (error) {
       // After progress, the listing is outdated, and the next call must plan again.
       if (hasAdvanced || !isMissingFile(error)) throw error
@@ -191,10 +195,29 @@ async function streamSpan(
   let reportedLsn = startLsn
   let pieceDueAt = performance.now() + 1_000
 
+  // The server would end the connection during a slow upload. A server that shuts down refuses the session, and so
+  // does not wait for the whole backlog.
+  const keepAlive = async () => {
+    const lsn = await withSession(job, (client) => queryValue(client, 'select pg_current_wal_flush_lsn()::text'))
+    lag.observe(parseLsn(lsn))
+    sendStatus(sender, writer.storedLsn)
+  }
+  const transfer = <T>(bytes: number, start: () => Promise<T>): Promise<T> => {
+    if (bytes > 0) job.onTransfer?.(bytes)
+    const timer = setInterval(() => job.signal.aborted || keepAlive().catch(() => {}), KEEPALIVE_INTERVAL_MS)
+    timer.unref()
+    return start().finally(() => clearInterval(timer))
+  }
+  const storePiece = () => {
+    const receivedLsn = segmentEnd(number, server.segmentBytes) - BigInt(writer.room)
+    return transfer(Number(receivedLsn - writer.storedLsn), () => writer.storePiece())
+  }
+
   const append = async (bytes: Buffer) => {
     for (let rest = bytes; rest.length > 0 && number <= to; ) {
       const { room } = writer
-      await writer.append(rest.subarray(0, room))
+      const part = rest.subarray(0, room)
+      await transfer(part.length === room ? server.segmentBytes : part.length, () => writer.append(part))
       rest = rest.subarray(room)
       if (writer.room === 0) writer = new SegmentWriter(options, { timeline, number: ++number })
     }
@@ -209,7 +232,9 @@ async function streamSpan(
 
       const now = performance.now()
       const isDue = isUrgent || now >= pieceDueAt
-      if (isDue && (await writer.storePiece())) pieceDueAt = now + PIECE_INTERVAL_MS
+      // If the server has finished this segment, a piece would only be uploaded a second time as part of it.
+      const isFinished = lag.getServerLsn() >= segmentEnd(number, server.segmentBytes)
+      if (isDue && !isFinished && (await storePiece())) pieceDueAt = now + PIECE_INTERVAL_MS
       // An idle stream reports its position again, as a sign of life.
       if (writer.storedLsn > (isDue ? startLsn : reportedLsn)) {
         reportedLsn = writer.storedLsn
@@ -220,7 +245,7 @@ async function streamSpan(
     return false
   } catch (error) {
     // If the server was lost, this may be the only copy of its last commits.
-    if (!(error instanceof HoldfastError) && !job.signal.aborted) await writer.storePiece()
+    if (!(error instanceof HoldfastError) && !job.signal.aborted) await storePiece()
     throw error
   }
 }
@@ -234,6 +259,7 @@ function createLagTracker(firstLsn: bigint) {
     observe(lsn: bigint) {
       if (lsn >= newest.lsn) newest = { lsn, at: new Date() }
     },
+    getServerLsn: () => newest.lsn,
     getCompleteAt(storedLsn: bigint) {
       if (storedLsn < awaited.lsn) return completeAt
       completeAt = (storedLsn < newest.lsn ? awaited : newest).at.toISOString()

@@ -3,6 +3,7 @@ import { afterAll, beforeAll, expect, it } from 'vitest'
 import { emptyObservations, openSamplePage, type SamplePage } from '../../../../scripts/sample-page.ts'
 import { showStatus } from '../../../../src/cli/commands/status.ts'
 import type { CommandOutput } from '../../../../src/cli/output.ts'
+import type { ServerProblem } from '../../../../src/contract/server-problems.ts'
 import { planNotifications } from '../../../../src/monitoring/notify/due-messages.ts'
 import {
   assessHealth,
@@ -21,6 +22,8 @@ import { type Health, REASONS } from '../../../../src/monitoring/status/reason-c
 
 type State = Partial<Observations>
 const source = (facts: Partial<SourceFacts>): State => ({ sources: [{ ...well, ...facts }] })
+const withServerProblem = (kind: ServerProblem['kind']): State =>
+  source({ serverProblems: [{ kind, name: 'check', detail: 'a change', next: 'undo it' }] })
 const schedule = (facts: object): State => ({
   schedules: [{ schedule: 'orders/daily', sources: ['orders'], ...facts }],
 })
@@ -141,6 +144,10 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['clockWrong', source({ futureDated: ['p9'] }), 'unknown', 'unknown', 3],
   ['primaryMissing', source({ notInPrimary: 'hot' }), 'degraded', 'degraded', 3],
   ['walUnreadable', source({ windowProblem: 'no stanza' }), 'unknown', 'unknown', 3],
+  ['streamingBehind', withServerProblem('lag'), 'failing', 'failing', 3],
+  ['replayBlocked', withServerProblem('replay'), 'failing', 'failing', 3],
+  ['baseBackupBlocked', withServerProblem('backup'), 'degraded', 'degraded', 3],
+  ['slotIdle', withServerProblem('slot'), 'degraded', 'degraded', 3],
   ['archiverFailing', source({ archiverFailure: 'archive_mode is off' }), 'failing', 'failing', 3],
   [
     'clusterWithoutBackup',
