@@ -24,6 +24,7 @@ import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
 import { planReplayRange } from './replay-range.ts'
 import { restore } from './restore.ts'
+import { findServerProblems, readWalLibraries } from './server-problems.ts'
 import { verify } from './verify.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
 import { describeHistory } from './backup-history.ts'
@@ -63,6 +64,9 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       const settings = await withClient(job.connection, {}, (client) =>
         readServerSettings(client, config.verify.checks),
       )
+      const { managers, preloaded } = await withClient(job.connection, {}, readWalLibraries)
+      // A replay can load these libraries only if the settings name them.
+      const walLibraries = managers.length > 0 && preloaded !== null && { walResourceManagers: managers }
       const external = await withClient(job.connection, {}, (client) =>
         storeExternalConfiguration(job, client, missingConfigFiles),
       )
@@ -73,7 +77,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         artifacts: [...output.artifacts, ...stored],
         storedBytes:
           output.storedBytes && stored.reduce((sum, { storedBytes }) => sum + storedBytes, output.storedBytes),
-        consistency: { ...output.consistency, ...history, preloads: settings.preloads, databaseOids },
+        consistency: { ...output.consistency, ...history, ...walLibraries, preloads: settings.preloads, databaseOids },
         warnings: [...output.warnings, ...warnings],
         omissions: [...(await listPhysicalOmissions(job.connection, job.signal)), ...external.omissions],
       }
@@ -97,6 +101,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         const { systemId } = from.consistency
         return planReplayRange(await engine.openArchive(source, systemId).archive(systemId), from, to)
       },
+      findServerProblems,
       ...engine.pointInTime,
     },
   }
