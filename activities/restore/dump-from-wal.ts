@@ -64,12 +64,25 @@ export function createWalDumpActivities(services: Services) {
 
     /** Plans the route to a moment. Must run on the host of the physical source, if it has one. */
     planDumpFromWal: withContext(async (query: MomentQuery, { host }): Promise<RoutePlan> => {
-      const { walSource = '' } = getTraits(getSourceConfig(services.config, query.source))
+      const read = () => readHistory(options, query.source, { ...query, host })
+      const plan = (history: RecoveryHistory, isSwitched = false) =>
+        createRoutePlanner(options)(history, { ...query, host, isSwitched })
+
+      // A switch costs the server a segment, and waits in vain if the repository accepts no writes.
+      const stored = await read()
+      const { walSource = '' } = stored
+      const isStreamed = getTraits(getSourceConfig(services.config, walSource)).streamedArchive !== undefined
+      const isStored =
+        isStreamed && stored.windows.some(({ completeAt }) => Date.parse(completeAt) >= Date.parse(query.time))
       const switchedAt = new Date().toISOString()
-      const isSwitched = query.switchWal !== false && (await trySwitchWal(services, walSource))
-      const history = await readHistory(options, query.source, { ...query, host })
-      if (isSwitched) await extendToSwitch(services, history, switchedAt)
-      return createRoutePlanner(options)(history, { ...query, host })
+      if (isStored || query.switchWal === false || !(await trySwitchWal(services, walSource))) return plan(stored)
+
+      // The archive now has every commit of the live cluster.
+      const [history, live] = await Promise.all([read(), probeDatabase(options, walSource)])
+      const last = findLastWindow(history.windows)
+      if (last?.endReason !== 'last-commit' || last.systemId !== live.systemId) return plan(history)
+      last.completeAt = [last.completeAt, switchedAt].sort()[1] as string
+      return plan(history, true)
     }),
 
     /** Replays the WAL, dumps the database and removes the instance. Must run on that same host. */
@@ -88,14 +101,6 @@ export function createWalDumpActivities(services: Services) {
   }
 }
 
-/** After a WAL switch, the archive has every commit of the live cluster up to the time before it. */
-async function extendToSwitch(services: Services, history: RecoveryHistory, switchedAt: string): Promise<void> {
-  const last = findLastWindow(history.windows)
-  if (last?.endReason !== 'last-commit') return
-  const { systemId } = await probeDatabase(toCollectorOptions(services), history.walSource ?? '')
-  if (systemId === last.systemId && Date.parse(switchedAt) > Date.parse(last.completeAt)) last.completeAt = switchedAt
-}
-
 async function replayAndDump(services: Services, job: ReplayJob & AttemptContext, request: DumpRequest) {
   const { source, replay, point, fillsUnlogged } = request
   const server = await replayDatabase(job, replay)
@@ -103,7 +108,7 @@ async function replayAndDump(services: Services, job: ReplayJob & AttemptContext
   const dump = async (id: string, sink: ArtifactSink) => {
     const staged = await dumpDatabase(job, server, replay, { id, sink, attempt: job.attempt, fillsUnlogged })
     const { dataTime, endsAtDrop } = staged.consistency
-    Object.assign(outcome, { dataTime, endsAtDrop })
+    Object.assign(outcome, { dataTime, endsAtDrop, warnings: staged.warnings })
     return staged
   }
   if (point) {

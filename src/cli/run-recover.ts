@@ -108,8 +108,10 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   }
 }
 
-const formatReplay = ({ time, completeAt = time }: ReplayPlan): string =>
-  `WAL up to ${Date.parse(completeAt) < Date.parse(time) ? completeAt : time}`
+function formatReplay({ time, completeAt = time, isDropped }: ReplayPlan): string {
+  const end = Date.parse(completeAt) < Date.parse(time) ? completeAt : time
+  return `WAL up to ${isDropped ? 'its drop' : end}`
+}
 
 interface TargetRequest {
   config: Config

@@ -13,18 +13,24 @@ export interface ObservedWindows extends RecoveryWindows {
   streamed?: StreamedPosition
 }
 
-/**
- * Returns the time (epoch milliseconds) up to which a window is known to have every commit. That is later than its last
- * commit only if the receiver has stored all of the server's WAL since then.
- */
-export function findCompleteTime({ streamed, gaps }: ObservedWindows, window: RecoveryWindow): number {
-  const { systemId, timeline, firstWal = '', completeAt } = streamed ?? {}
+/** Returns the position of the receiver if it continues a window without a gap. */
+export function findStreamedEnd({ streamed, gaps }: ObservedWindows, window: RecoveryWindow) {
+  const { systemId, timeline, firstWal = '' } = streamed ?? {}
   const isContinued =
     systemId === window.systemId &&
     timeline === window.timeline &&
     firstWal <= window.to.wal &&
     !gaps.some(({ afterWal }) => afterWal === window.to.wal)
-  return completeAt && isContinued ? Date.parse(completeAt) : getWindowEnd(window)
+  return isContinued ? streamed : undefined
+}
+
+/**
+ * Returns the time (epoch milliseconds) up to which a window is known to have every commit. That is later than its last
+ * commit only if the receiver has stored all of the server's WAL since then.
+ */
+export function findCompleteTime(wal: ObservedWindows, window: RecoveryWindow): number {
+  const completeAt = findStreamedEnd(wal, window)?.completeAt
+  return completeAt ? Date.parse(completeAt) : getWindowEnd(window)
 }
 
 /**

@@ -2,7 +2,7 @@
 import { formatTimeSpan } from '../core/format.ts'
 import { omittedNames } from '../core/points/omissions.ts'
 import type { Omission } from '../core/records/schemas.ts'
-import { toWarnings, type Warning } from '../core/warnings.ts'
+import type { Warning } from '../core/warnings.ts'
 import { formatRestoreCommand } from './restore-request.ts'
 
 /** A replay of a server's WAL for one of its databases. All times are ISO 8601. */
@@ -42,6 +42,8 @@ export interface ReplayOutcome {
   dataTime: string
   /** True if the data has every commit before the database was dropped. */
   endsAtDrop?: boolean
+  /** The warnings of the dump, such as that its unlogged rows are older. */
+  warnings?: Warning[]
 }
 
 /**
@@ -51,21 +53,22 @@ export interface ReplayOutcome {
  */
 export function describeReplayOutcome(
   { source, base, time, shortfall, isDropped }: ReplayPlan,
-  { dataTime, endsAtDrop }: ReplayOutcome,
+  { dataTime, endsAtDrop, warnings = [] }: ReplayOutcome,
   isLastCommit: boolean,
 ): { note: string; warnings: Warning[] } {
-  const state = endsAtDrop ? `with its last commit before it was dropped` : `as of ${dataTime}`
+  const state = endsAtDrop ? 'with its last commit before it was dropped' : `as of ${dataTime}`
   const note = `${source} was recovered from the WAL of ${base.source}, ${state}`
-  if (endsAtDrop)
-    return {
-      note,
-      warnings: toWarnings('point-choice', isLastCommit ? undefined : `${source} had been dropped by ${time}`),
-    }
 
-  const isShort = Date.parse(dataTime) < Date.parse(time) && (!isLastCommit || shortfall !== undefined || isDropped)
+  const isExpected = isLastCommit && (endsAtDrop || (shortfall === undefined && !isDropped))
+  if (isExpected || (!endsAtDrop && Date.parse(dataTime) >= Date.parse(time))) return { note, warnings }
   const loss = `Any writes of the following ${formatTimeSpan(dataTime, time)} are missing`
-  const message = `The WAL of ${base.source} leads only to ${dataTime}${shortfall ? `: ${shortfall}` : ''}. ${loss}`
-  return { note, warnings: toWarnings('wal-missing', isShort ? message : undefined) }
+  const own: Warning = endsAtDrop
+    ? { id: 'point-choice', message: `${source} had been dropped by ${time}` }
+    : {
+        id: 'wal-missing',
+        message: `The WAL of ${base.source} leads only to ${dataTime}${shortfall ? `: ${shortfall}` : ''}. ${loss}`,
+      }
+  return { note, warnings: [own, ...warnings] }
 }
 
 /**

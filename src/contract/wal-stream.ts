@@ -23,6 +23,8 @@ export interface StreamedPosition {
   firstWal: string
   /** The archive has all WAL that the server had at this time (ISO 8601). Absent until the receiver has caught up. */
   completeAt?: string
+  /** The time of the last stored commit (ISO 8601), if this connection has stored one. */
+  lastCommitAt?: string
 }
 
 /** The state of a receiver, as its heartbeat carries it. */

@@ -237,6 +237,6 @@ describe('after the loss of the server', { timeout: 600_000 }, () => {
     expect(await listIds(server, 'orders').catch(() => text)).toEqual([3, 100])
     expect(await listIds(server, 'shop')).toHaveLength(5002)
     expect(await listIds(server, 'billing')).toEqual([1, 2])
-    expect(text.match(/whole-server: restore base/g), text).toHaveLength(2)
+    expect(text.match(/(?<=whole-server: recover ).*/g)).toEqual(['billing', 'orders and shop'])
   })
 })

@@ -13,6 +13,7 @@ import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { formatLocalTime } from '../../src/core/format.ts'
 import type { SourceOverview } from '../../src/monitoring/status/health.ts'
 import { queryColumn } from '../../src/postgres/connection/client.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { openBrowser } from '../support/browser.ts'
 import { holdfast } from '../support/cli.ts'
 import {
@@ -24,6 +25,7 @@ import {
 } from '../support/continuous.ts'
 
 const WAIT = { timeout: 180_000, interval: 2_000 }
+const POLL = { timeoutMs: WAIT.timeout, everyMs: WAIT.interval }
 const TABLE = 'create table invoices (id int primary key, note text)'
 const cleanup = createCleanup()
 let site: ContinuousInstallation
@@ -69,6 +71,13 @@ async function insertInOwnSegment(id: number): Promise<string[]> {
   return (await bucket.listKeys()).filter((key) => key.includes(`/${row?.['wal']}/`))
 }
 
+async function connectAgent(): Promise<void> {
+  const entry = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
+  const args = [entry, '--config', join(site.home, 'holdfast.yaml'), 'mcp']
+  agent = new Agent({ name: 'test', version: '1' })
+  await agent.connect(new StdioClientTransport({ command: process.execPath, args }))
+}
+
 function expectRestored({ warning }: Row, { code, stdout, stderr }: Awaited<ReturnType<typeof holdfast>>) {
   if (warning) expect(stdout + stderr).toMatch(warning)
   expect(code, stdout + stderr).toBe(warning ? 3 : 0)
@@ -79,7 +88,7 @@ const COLUMNS: Record<string, (row: Row) => Promise<void>> = {
     const into = `copy_${++copies}`
     const result = await site.cli('restore', row.source, '--time', row.time, '--server', 'staging', '--into', into)
     // A run also warns if it cannot store its audit record.
-    expectRestored({ ...row, warning: row.warning ?? (/audit/.test(result.stdout) ? /audit/ : undefined) }, result)
+    expectRestored({ ...row, warning: row.warning ?? (/audit/.test(result.stderr) ? /audit/ : undefined) }, result)
     expect(await listIds(staging, into)).toEqual(row.ids)
   },
 
@@ -193,10 +202,7 @@ beforeAll(async () => {
   await request.post(new URL('/sign-in/link', link).href, { form: Object.fromEntries(link.searchParams) })
   readPage = async (path) => (await request.get(new URL(path, link).href)).text()
 
-  agent = new Agent({ name: 'test', version: '1' })
-  const entry = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
-  const args = [entry, '--config', join(site.home, 'holdfast.yaml'), 'mcp']
-  await agent.connect(new StdioClientTransport({ command: process.execPath, args }))
+  await connectAgent()
   cleanup.add(() => agent.close())
 }, 600_000)
 afterAll(() => cleanup.end(), 180_000)
@@ -231,12 +237,10 @@ describeRow('a dropped database', async () => {
   const time = await readClock()
   await insert(5)
   await site.catchUp()
-  await expect.poll(async () => (await readStatus('billing')).dropped, WAIT).toBeDefined()
+  await until(async () => (await readStatus('billing')).dropped, { ...POLL, label: 'the drop to be noticed' })
   // A running MCP server reads the inventory of a bucket only four times an hour.
   await agent.close()
-  const entry = fileURLToPath(new URL('../../workers/holdfast.ts', import.meta.url))
-  const args = [entry, '--config', join(site.home, 'holdfast.yaml'), 'mcp']
-  await agent.connect(new StdioClientTransport({ command: process.execPath, args }))
+  await connectAgent()
   return { source: 'billing', time, route: 'wal', isInWindow: false, ids: [7], warning: /had been dropped/ }
 })
 
@@ -279,7 +283,7 @@ describeRow('a new cluster at the old address', async () => {
   await site.cli('backup', 'orders')
   const countClusters = async () =>
     new Set((await readStatus('orders')).history?.windows.map(({ systemId }) => systemId)).size
-  await expect.poll(countClusters, WAIT).toBe(2)
+  await until(async () => (await countClusters()) === 2, { ...POLL, label: 'a window of the new cluster' })
   return {
     source: 'orders',
     time,

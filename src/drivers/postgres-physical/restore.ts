@@ -248,7 +248,14 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     ...recoverySettings(recovery.stop, recovery.timeline),
     ...getTablespaceSettings(manifest.versions['postgresql']),
   }
-  const served = { archive: async () => listing, archiveGet, osUser: SCRATCH_USER }
+  // PostgreSQL reads ahead, and so may ask for the damaged segment before which it is to stop.
+  const listed = new Set(listing.segments.map((segment) => segment.wal))
+  const isBeyondEnd = (name: string) => stopAt?.acceptsEarlierEnd && !name.endsWith('.history') && !listed.has(name)
+  const served = {
+    archive: async () => listing,
+    archiveGet: async (name: string, to: string) => !isBeyondEnd(name) && archiveGet(name, to),
+    osUser: SCRATCH_USER,
+  }
   const stoppedAt = await serveWal(served, dirs.workDir, job.signal, async (signal) => {
     const stopped = await replay({ ...job, signal }, { dataDir: dirs.dataDir, binDir, connection }, settings)
     if (stopAt) requireTargetReached(stopped, stopAt, newestSegment(listing, plan.timeline))

@@ -21,6 +21,8 @@ const POSTGRES_EPOCH_MS = Date.UTC(2000, 0, 1)
 
 /** Reads consecutive segments. A commit counts once its last byte was read. */
 export class CommitScanner {
+  /** The value of `lastCommitAt` at the last call of `markStored`. */
+  lastStoredAt: string | undefined
   #lastCommitMs: number | undefined
   #pageBytes = 8192
   #offset = 0
@@ -33,6 +35,11 @@ export class CommitScanner {
   /** The time of the last commit (ISO 8601), rounded up to milliseconds. Null if none was read. */
   get lastCommitAt(): string | null {
     return this.#lastCommitMs === undefined ? null : new Date(this.#lastCommitMs).toISOString()
+  }
+
+  /** Notes that all bytes that were read so far are stored. */
+  markStored(): void {
+    this.lastStoredAt = this.lastCommitAt ?? undefined
   }
 
   /** Continues at the start of the next segment. */

@@ -2,7 +2,7 @@
  * Combines the backups of a source with the WAL of its server. The status, the page, MCP, drills and every kind of
  * restore take the recoverable moments from {@link buildHistory}. Performs no I/O.
  */
-import { findCompleteTime, type ObservedWindows } from '../../contract/recovery-windows.ts'
+import { findCompleteTime, findStreamedEnd, type ObservedWindows } from '../../contract/recovery-windows.ts'
 import { isRegularBackup } from '../../core/points/ids.ts'
 import { findNewestVerified, newestFirst } from '../../core/points/selection-rules.ts'
 import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
@@ -88,10 +88,12 @@ function listServerWindows(wal: ObservedWindows): HistoryWindow[] {
         ({ systemId, timeline }) => systemId === window.systemId && timeline > window.timeline,
       )
       const hasGap = gaps.some(({ afterWal }) => afterWal === window.to.wal)
+      // The receiver may be ahead of a cached listing.
+      const end = Math.max(getWindowEnd(window), Date.parse(findStreamedEnd(wal, window)?.lastCommitAt ?? '') || 0)
       return {
         ...window,
-        to: { ...window.to, time: toIso(getWindowEnd(window)) },
-        completeAt: toIso(Math.max(getWindowEnd(window), findCompleteTime(wal, window))),
+        to: { ...window.to, time: toIso(end) },
+        completeAt: toIso(Math.max(end, findCompleteTime(wal, window))),
         endReason: isReplaced || window.replacedAt ? 'replaced' : hasGap ? 'gap' : 'last-commit',
       }
     })
@@ -173,7 +175,9 @@ function listSightings(systemId: string | undefined, { points, server, dropped, 
 
 function listReplayedPeriods(bases: readonly PointSummary[]): RecoveryHistory['replayed'] {
   const periods = bases
-    .flatMap(({ walReplay, completedAt }) => (walReplay?.ok ? { from: walReplay.since, to: walReplay.until ?? completedAt } : []))
+    .flatMap(({ walReplay, completedAt }) =>
+      walReplay?.ok ? { from: walReplay.since, to: walReplay.until ?? completedAt } : [],
+    )
     .sort((a, b) => Date.parse(a.from) - Date.parse(b.from))
   const merged: RecoveryHistory['replayed'] = []
   for (const period of periods) {

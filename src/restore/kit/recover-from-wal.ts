@@ -5,7 +5,7 @@ import { amendError, errors, HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { parseShrinkThreshold } from '../../core/retention/shrink.ts'
 import { describeTableLoss, selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
-import { formatBytes } from '../../core/format.ts'
+import { formatBytes, formatList } from '../../core/format.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { checkSize } from '../../drivers/check-size.ts'
 import { getTraits } from '../../drivers/registry.ts'
@@ -102,6 +102,7 @@ async function replayAll(
       ...job,
       onProgress: ({ phase }: { phase: string }) => job.onProgress({ phase: `${source}: ${phase}` }),
     })
+    job.onProgress({ phase: `${first.base.source}: recover ${formatList(shared.map(({ source }) => source))}` })
     const server = await replayServer(report(first.base.source), first)
     for (const plan of shared) {
       const isGone = !plan.isDropped && !(await hasDatabase(job, server, plan))

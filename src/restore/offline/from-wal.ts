@@ -114,7 +114,7 @@ export async function saveDatabase(
   )
   const { dataTime = plan.time, endsAtDrop } = saved.manifest.consistency
   const context = { signal: job.signal, onProgress: job.onProgress }
-  const outcome = { dataTime, endsAtDrop }
+  const outcome = { dataTime, endsAtDrop, warnings: saved.manifest.warnings }
   return { point: { ...saved, settings: {}, context }, outcome, ...describeReplayOutcome(plan, outcome, isLastCommit) }
 }
 

@@ -72,6 +72,7 @@ export class SegmentWriter {
     const segment = { name: this.#name, bytes: this.#bytes, lastCommitAt: this.#options.commits?.lastCommitAt }
     await pushStreamedWal(this.#options.archive, [segment], this.#options)
     this.#stored = this.#received
+    this.#options.commits?.markStored()
     if (this.pieceCount > 0) await deleteSupersededPieces(this.#options.archive, await this.#listFiles())
   }
 
@@ -80,6 +81,7 @@ export class SegmentWriter {
     if (this.#unconfirmed.length > 0 || this.#received === this.#stored) return false
     await this.#pushPieces([{ from: this.#stored, to: this.#received }])
     this.#stored = this.#received
+    this.#options.commits?.markStored()
     this.pieceCount++
     return true
   }

@@ -1,4 +1,5 @@
 /** Streams the WAL of a primary into its archive. The archive alone says where to resume. */
+import type { StreamedPosition } from '../../../contract/wal-stream.ts'
 import { errors, hasErrorCode, HoldfastError, messageOf } from '../../../core/errors.ts'
 import {
   formatLsn,
@@ -157,9 +158,9 @@ async function streamFrom(
   const firstWal = segmentName({ timeline: server.timeline, number: first }, segmentBytes)
   let hasAdvanced = false
   for (const { timeline, from, to } of listTimelineSpans(server.timeline, listing).filter(({ to }) => to >= start)) {
-    const onStored = (lsn: bigint, completeAt?: string) => {
+    const onStored: StreamedSpan['onStored'] = (lsn, times) => {
       hasAdvanced ||= lsn > segmentEnd(start, segmentBytes)
-      job.onStored({ systemId, timeline, lsn: formatLsn(lsn), firstWal, completeAt })
+      job.onStored({ systemId, timeline, lsn: formatLsn(lsn), firstWal, ...times })
     }
     try {
       const span = { timeline, from: Math.max(from, start), to, onStored }
@@ -174,7 +175,12 @@ async function streamFrom(
   return true
 }
 
-type StreamedSpan = { timeline: number; from: number; to: number; onStored(lsn: bigint, completeAt?: string): void }
+interface StreamedSpan {
+  timeline: number
+  from: number
+  to: number
+  onStored(lsn: bigint, times: Pick<StreamedPosition, 'completeAt' | 'lastCommitAt'>): void
+}
 
 /** Streams the segments `from` to `to` of one timeline. Returns false if the server stops or changes before `to`. */
 async function streamSpan(
@@ -239,7 +245,10 @@ async function streamSpan(
       // An idle stream reports its position again, as a sign of life.
       if (writer.storedLsn > (isDue ? startLsn : reportedLsn)) {
         reportedLsn = writer.storedLsn
-        onStored(reportedLsn, lag.getCompleteAt(reportedLsn))
+        onStored(reportedLsn, {
+          completeAt: lag.getCompleteAt(reportedLsn),
+          lastCommitAt: options.commits.lastStoredAt,
+        })
         if (!isUrgent) await keepSlot(writer)
       }
     }
