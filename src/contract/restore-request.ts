@@ -264,6 +264,6 @@ export function formatRestoreCommand(
       ? option
       : [value].flat().map((item) => `${option}${separator}${quoteShellArg(String(item))}`)
   })
-  const isChosenByTime = request.recoveryPoint === 'latest' && used.has('target')
+  const isChosenByTime = request.recoveryPoint === 'latest' && used.has('target.time')
   return ['holdfast restore', request.source, ...(isChosenByTime ? [] : [request.recoveryPoint]), ...words].join(' ')
 }

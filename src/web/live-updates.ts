@@ -68,7 +68,12 @@ export const getEventsUrl = (overview: Overview): string => `/events?seen=${hash
 function hashOverview(overview: Overview): string {
   const cached = versions.get(overview)
   if (cached) return cached
-  const json = JSON.stringify({ ...overview, at: undefined }, (key, value) =>
+  // The end of a window moves with each commit.
+  const sources = overview.sources.map(({ history, ...source }) => ({
+    ...source,
+    history: history && { ...history, windows: history.windows.map(({ from, endReason }) => [from, endReason]) },
+  }))
+  const json = JSON.stringify({ ...overview, sources, at: undefined }, (key, value) =>
     TIME_DEPENDENT_KEYS.has(key) ? undefined : value,
   )
   const version = hash('sha256', json).slice(0, 16)

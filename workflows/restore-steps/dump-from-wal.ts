@@ -93,6 +93,7 @@ async function chooseDefault({ run, request, host }: RestoreJob, now: string): P
     const { message, next } = clusterChangeMessage(source, route.change, format)
     throw workflowFailure('TARGET_AMBIGUOUS', message, { object: source, next })
   }
+  if (route.kind === 'fallback') return void run.warn('wal-missing', route.warning)
   if (route.kind === 'dump') {
     const { newerWal } = route
     const note = newerWal && describeNewerWal(newerWal, format({ time: newerWal.lastCommit }))

@@ -60,7 +60,7 @@ export async function addHistory<Facts extends SourceStatus>(
 
 /** The history of a source, as the status shows it. */
 export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'replayed' | 'problem'> {
-  windows: (Pick<HistoryWindow, 'systemId' | 'timeline' | 'endReason' | 'completeAt'> & { from: string; to: string })[]
+  windows: (Pick<HistoryWindow, 'systemId' | 'timeline' | 'endReason'> & { from: string; to: string })[]
   /** Set if the database exists in a new cluster. `earlierEnd` is the last moment of the earlier one. */
   newCluster?: { systemId: string; earlierEnd: string }
 }
@@ -73,8 +73,8 @@ function summarizeHistory(history: RecoveryHistory): HistorySummary | undefined 
   return {
     ...{ walSource, replayed, problem },
     windows: listCurrentWindows(windows).map((window) => {
-      const { systemId, timeline, endReason, completeAt, to } = window
-      return { systemId, timeline, from: getWindowStart(window), to: to.time, endReason, completeAt }
+      const { systemId, timeline, endReason, to } = window
+      return { systemId, timeline, from: getWindowStart(window), to: to.time, endReason }
     }),
     newCluster: change && { systemId: change.current.systemId, earlierEnd: change.earlier.time },
   }

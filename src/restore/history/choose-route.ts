@@ -34,6 +34,8 @@ const END_REASONS: Record<HistoryWindow['endReason'], (end: string) => string> =
   drop: (end) => `the database was dropped or renamed after ${end}`,
 }
 
+const NO_WINDOW = 'no base backup of this database has its WAL'
+
 /** Returns the reason why a window ends, as a clause about the WAL. */
 export const describeWindowEnd = ({ endReason, to }: HistoryWindow): string => END_REASONS[endReason](to.time)
 
@@ -69,7 +71,7 @@ export function chooseRoute(history: RecoveryHistory, time: string, timeline?: n
 
   // It is normal that the oldest backups precede the WAL, and that the newest one follows the last commit.
   const isExpected = window ? window.endReason === 'last-commit' : windows.length > 0
-  const reason = window ? describeWindowEnd(window) : 'no base backup of this database has its WAL'
+  const reason = window ? describeWindowEnd(window) : NO_WINDOW
   const hasWal = history.walSource !== undefined || windows.length > 0
   const shortfall = history.problem ?? (hasWal && !isExpected ? reason : undefined)
   return { point, ...reach(pointTime), isVerified: point.verified, seconds: history.pointSeconds, shortfall }
@@ -123,6 +125,8 @@ export function findClusterChange(
 export type DefaultRoute =
   /** `newerWal` is set if the WAL has commits after the newest dump. Both times are ISO 8601. */
   | { kind: 'dump'; newerWal?: { dumpTime: string; lastCommit: string } }
+  /** The database is gone, but its WAL cannot be used. */
+  | { kind: 'fallback'; warning: string }
   | { kind: 'wal'; cause: 'dropped' | 'server-lost' }
   | { kind: 'ambiguous'; change: ClusterChange }
 
@@ -136,9 +140,11 @@ export function chooseDefaultRoute(history: RecoveryHistory, live: LiveDatabase)
 
   const last = findLastWindow(history.windows)
   const isSameCluster = (live.systemId ?? last?.systemId) === last?.systemId
-  if (live.state === 'missing') return { kind: 'wal', cause: isSameCluster ? 'dropped' : 'server-lost' }
-  if (live.state !== 'exists' && last?.endReason === 'drop') return { kind: 'wal', cause: 'dropped' }
-  if (live.state === 'unreachable') return { kind: 'wal', cause: 'server-lost' }
+  const isDropped = live.state === 'missing' ? isSameCluster : live.state !== 'exists' && last?.endReason === 'drop'
+  if (isDropped || live.state === 'missing' || live.state === 'unreachable') {
+    if (last) return { kind: 'wal', cause: isDropped ? 'dropped' : 'server-lost' }
+    return { kind: 'fallback', warning: `The WAL of ${history.walSource} is not used: ${history.problem ?? NO_WINDOW}` }
+  }
 
   const dump = findNewestPoint(history.points)
   const isNewer = dump && last && getWindowEnd(last) > Date.parse(getDataTime(dump))

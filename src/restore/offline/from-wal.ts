@@ -153,6 +153,7 @@ export async function restoreFromWal<T>(
     const { message, next } = clusterChangeMessage(source, route.change, formatChoice)
     throw errors.targetAmbiguous(message, { object: source, next })
   }
+  if (route?.kind === 'fallback') return { notes: [], warnings: toWarnings('wal-missing', route.warning) }
   if (route?.kind === 'dump') {
     const { newerWal } = route
     return {

@@ -3,6 +3,8 @@ import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { diffRecoveryPoints } from '../../monitoring/status/list-points.ts'
+import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
+import type { HistoryWindow, RecoveryHistory } from '../../restore/history/recovery-history.ts'
 import { chooseRoute } from '../../restore/history/choose-route.ts'
 import {
   type AddTool,
@@ -17,6 +19,14 @@ import {
 } from './tool-helpers.ts'
 import { readHistory } from '../../monitoring/status/read-history.ts'
 import { showRunTo } from '../run-rows.ts'
+
+/** A restore of a database goes on to the end of its window by itself. A restore of a server needs a later commit. */
+function formatTarget({ walSource, windows }: RecoveryHistory, window: HistoryWindow, moment: string): string {
+  const [at, end] = [Date.parse(moment), getWindowEnd(window)]
+  if (walSource !== undefined || at < end) return `--time ${new Date(at).toISOString()}`
+  const isLast = window.endReason === 'last-commit' && window === windows.at(-1)
+  return isLast ? '--target end-of-log' : `--time ${new Date(end - 1).toISOString()}`
+}
 
 /** Registers `recovery.status`, `recovery.plan`, `backup.diff` and `failover.readiness`. */
 export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
@@ -61,9 +71,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
           next: 'choose a later time; backup.list shows the recovery points',
         })
 
-      // Only a restore of a database goes on to the end of WAL that stops short of the moment.
       const { window, point, dataTime } = route
-      const time = history.walSource === undefined ? dataTime : new Date(moment).toISOString()
       return {
         route: window ? 'wal' : 'backup',
         restores_to: dataTime,
@@ -71,7 +79,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
         restore_seconds: route.seconds,
         verified: route.isVerified,
         warning: route.shortfall && `The WAL does not lead to that moment: ${route.shortfall}`,
-        command: `holdfast restore ${source} ${window ? `--time ${time}` : point?.id}`,
+        command: `holdfast restore ${source} ${window ? formatTarget(history, window, moment) : point?.id}`,
       }
     },
   })

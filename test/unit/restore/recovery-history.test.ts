@@ -119,6 +119,12 @@ describe('the default route', () => {
     [{ state: 'exists', systemId: 'new' }, { kind: 'ambiguous' }],
   ] as const)('of %o is %o', (live, route) => expect(chooseDefaultRoute(build({}), live)).toMatchObject(route))
 
+  it('is a dump, with the reason, if the WAL of a lost server cannot be read', () =>
+    expect(chooseDefaultRoute(build({ wal: undefined, problem: 'no answer' }), { state: 'unreachable' })).toEqual({
+      kind: 'fallback',
+      warning: 'The WAL of server is not used: no answer',
+    }))
+
   it.each([
     [{}, 'ambiguous'],
     [{ kind: 'post_restore' }, 'dump'],
