@@ -66,6 +66,7 @@ describe('init --continuous', { timeout: 400_000 }, () => {
     await sql(`select pg_create_physical_replication_slot('holdfast_of_another_installation')`)
     await site.editConfig((config) => {
       delete config.sources[SOURCE]
+      delete config.sources['all-databases'].walSource
       delete config.archives
     })
     await expect

@@ -99,7 +99,7 @@ const END_LABELS: Record<HistoryWindow['endReason'], string> = {
   gap: ' (then a gap)',
   damage: ' (then damaged WAL)',
   replaced: ' (then another timeline)',
-  drop: ' (then dropped)',
+  drop: ' (then dropped or replaced)',
 }
 const MAX_WINDOWS_SHOWN = 3
 

@@ -31,7 +31,7 @@ const END_REASONS: Record<HistoryWindow['endReason'], (end: string) => string> =
   gap: (end) => `it has a gap after ${end}`,
   damage: (end) => `it is damaged after ${end}`,
   replaced: (end) => `it ends at ${end}, on a timeline that another one has replaced`,
-  drop: (end) => `the database was dropped or renamed after ${end}`,
+  drop: (end) => `the database was dropped, renamed or replaced after ${end}`,
 }
 
 const NO_WINDOW = 'no base backup of this database has its WAL'

@@ -18,7 +18,7 @@ export interface HistoryWindow extends RecoveryWindow {
    * - `gap`: the following WAL is missing.
    * - `damage`: the following WAL has failed a replay.
    * - `replaced`: a failover or a restore has started another timeline.
-   * - `drop`: the database was dropped or renamed, soon after `to.time`.
+   * - `drop`: the database was dropped, renamed or replaced after `to.time`, when it was last seen.
    */
   endReason: 'last-commit' | 'gap' | 'damage' | 'replaced' | 'drop'
   /** With `drop`: a time at which the database was already gone. */
@@ -136,25 +136,34 @@ type Sighting = { at: number; exists: boolean; oid?: number }
 function limitToDatabase(window: HistoryWindow, input: HistoryInput): HistoryWindow[] {
   const parts: HistoryWindow[] = []
   let seen: Sighting[] = []
+  const getOid = () => seen.findLast((sighting) => sighting.oid !== undefined)?.oid
   const close = (droppedBy?: number) => {
     const [first, last] = [seen[0], seen.at(-1)]
     if (!first || !last) return
-    const oid = seen.findLast((sighting) => sighting.oid !== undefined)?.oid
     const end = droppedBy === undefined ? undefined : ({ endReason: 'drop', droppedBy: toIso(droppedBy) } as const)
-    // The drop is a commit itself, so the database may have been seen after the last commit before it.
-    parts.push(...clip({ ...window, oid }, first.at, end ? last.at : Number.POSITIVE_INFINITY, end))
+    parts.push(...clip({ ...window, oid: getOid() }, first.at, end ? last.at : Number.POSITIVE_INFINITY, end))
     seen = []
   }
-  for (const sighting of listSightings(window.systemId, input).sort((a, b) => a.at - b.at))
-    if (sighting.exists) seen.push(sighting)
-    else close(sighting.at)
+
+  // Another OID under the same name is another database, and the name may have been free in between.
+  for (const sighting of listSightings(window, input).sort((a, b) => a.at - b.at)) {
+    const { at, exists, oid } = sighting
+    if (!exists || (oid !== undefined && oid !== (getOid() ?? oid))) close(at)
+    if (exists) seen.push(sighting)
+  }
   close()
   return parts
 }
 
-function listSightings(systemId: string | undefined, { points, server, dropped, wal }: HistoryInput): Sighting[] {
+function listSightings(window: HistoryWindow, { points, server, dropped, wal }: HistoryInput): Sighting[] {
+  const { systemId } = window
   const name = findDatabaseName(points)
-  const dumps = points.filter((point) => point.kind !== 'recovered' && isOfCluster(point, systemId))
+
+  // A dump that was recovered from WAL has no position, so its moment shows its cluster.
+  const isInWindow = (at: number) => Date.parse(window.from.time) <= at && at <= getWindowEnd(window)
+  const dumps = points.filter((point) =>
+    point.kind === 'recovered' ? isInWindow(Date.parse(getDataTime(point))) : isOfCluster(point, systemId),
+  )
   const sightings: Sighting[] = dumps.map((dump) => ({
     at: Date.parse(getDataTime(dump)),
     exists: true,

@@ -195,11 +195,14 @@ it('ends the window before a damaged piece that the server no longer has, until 
   await streamRow()
   const next = await source.take('full')
   const readFirstEnd = async () => (await readWindows(full, next))?.windows[0]?.to.time
-  expect(await readFirstEnd()).toBe(intact.archivedAt.toISOString())
+  const readLastCommit = async ({ name }: ArchivedWalFile) =>
+    (await readWalRecord(archive, parseWalName(name))).record.lastCommitAt
+  expect(await readLastCommit(intact)).not.toBe(await readLastCommit(damaged))
+  expect(await readFirstEnd()).toBe(await readLastCommit(intact))
   expect(await recoverToEnd(next)).toEqual(ids)
 
   await overwrite(getDataPath(damaged), bytes)
-  expect(await readFirstEnd()).toBe(damaged.archivedAt.toISOString())
+  expect(await readFirstEnd()).toBe(await readLastCommit(damaged))
 })
 
 it('records a gap for a damaged segment if the server has only the WAL after it', async () => {

@@ -49,6 +49,15 @@ describe('the windows of a database', () => {
     expect(listWindows(build({ bases: [point(1), point(8, { databases: [] })] }))).toEqual([[at(1), at(3), 'drop']])
   })
 
+  it('lack the time in which it was dropped and created again', () => {
+    const recovered = point(9, { kind: 'recovered', dataTime: at(4), position: undefined })
+    const points = [point(3), recovered, point(7, { databases: [{ name: 'orders', oid: 20_000 }] })]
+    expect(listWindows(build({ points }))).toEqual([
+      [at(1), at(4), 'drop'],
+      [at(7), at(10), 'last-commit'],
+    ])
+  })
+
   it('do not take a new, empty cluster for a drop', () => {
     const windows = [window(1, 10), window(11, 12, 'new')]
     const bases = [point(1), point(11, { systemId: 'new', databases: [] })]
