@@ -119,9 +119,9 @@ export function formatProjection({ repository, projection }: RepositoryUsage): s
 export function formatHistories(sources: readonly SourceOverview[]): string[] {
   const formatTime = (time: string) => time.replace(/\.\d+Z$/, 'Z')
   const lines = sources.flatMap((status) => {
-    const { source, history, dropped, isUnknown } = status
+    const { source, history, dropped, points } = status
     const loss = dropped ? '' : `; would lose at most ${formatPotentialLoss(status)}`
-    return history && !isUnknown ? `${source} can go back to ${formatHistory(history, formatTime)}${loss}` : []
+    return history && points > 0 ? `${source} can go back to ${formatHistory(history, formatTime)}${loss}` : []
   })
   const advice = Map.groupBy(sources, ({ walSourceAdvice }) => walSourceAdvice)
   for (const [next, unlinked] of advice)

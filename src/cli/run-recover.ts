@@ -79,7 +79,11 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     warnings.push(...prepared.warnings)
     const rows = plan.map(({ name, point, holders, replay, isVerified = point?.verified }) => [
       ...[name, getSourceConfig(config, name).driver, replay ? formatReplay(replay) : (point?.id ?? 'NONE')],
-      ...[point ? formatBytes(point.sizeBytes) : '-', isVerified ? 'yes' : 'NO', holders.join(', ')],
+      ...[
+        point ? formatBytes(point.sizeBytes) : '-',
+        isVerified ? 'yes' : replay ? 'not up to that moment' : 'NO',
+        holders.join(', '),
+      ],
     ])
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
     output.note([...formatWarnings(warnings), ...table, ''].join('\n'))

@@ -31,7 +31,7 @@ import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { describeWarmStandby } from './warm-standbys.ts'
 import { findMissingPrograms } from './missing-programs.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
-import { addHistory } from './source-history.ts'
+import { addHistories } from './source-history.ts'
 import type { HistoryInput } from '../../restore/history/recovery-history.ts'
 import { createDamageFinder } from './repository-damage.ts'
 
@@ -135,7 +135,7 @@ export function createOverviewCollector(
         }
       },
     )
-    const sources = await mapConcurrently(separate, (facts) => addHistory(config, facts, inputs, now))
+    const sources = await addHistories(config, separate, inputs, now)
     const retired = listRetiredSources(config, listing.points)
     const missingPrograms = findMissingPrograms(config, listing.points, workerPrograms)
     return assessHealth({

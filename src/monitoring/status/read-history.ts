@@ -1,6 +1,7 @@
 /** Reads what `buildHistory` needs from the repositories. */
 import { getSourceConfig, listSourceRepositories } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
+import { withRepositoryTimeout } from '../../config/select-readable-replica.ts'
 import { listWalSourceCandidates, proposeWalSource } from '../../config/wal-source.ts'
 import { messageOf } from '../../core/errors.ts'
 import { findNewestPoint, findNewestVerified } from '../../core/points/selection-rules.ts'
@@ -51,7 +52,11 @@ export async function readHistory(
   const isLocal = host !== undefined && getTraits(getSourceConfig(config, walSource ?? source)).engineRepositories
   const request = { skipsArchiver: true, withPosition: true, isOffline: Boolean(config.asOf || isLocal) }
   let serverProblem: string | undefined
-  const [own, server, inspections] = await Promise.all([
+  const readTakeover = async () => {
+    const name = repository ?? getSourceConfig(config, source).repository
+    return withRepositoryTimeout((await services.catalog(name)).findTakeover(), name)
+  }
+  const [own, server, inspections, takeover] = await Promise.all([
     readPoints(source),
     walSource === undefined
       ? undefined
@@ -60,10 +65,11 @@ export async function readHistory(
           return { source: walSource, points: [] }
         }),
     inspectWal(walSource ?? source, request),
+    walSource === undefined ? undefined : readTakeover().catch(() => undefined),
   ])
   const { wal, problem } = combineInspections(inspections)
   const found = serverProblem === undefined ? { wal, problem: wal ? undefined : problem } : { problem: serverProblem }
-  return buildHistory({ ...own, ...found, server, dropped: findDrop(config, source) })
+  return buildHistory({ ...own, ...found, server, dropped: findDrop(config, source), takeoverAt: takeover?.createdAt })
 }
 
 /**

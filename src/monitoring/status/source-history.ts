@@ -18,17 +18,23 @@ import type { SourceStatus } from './recovery-objectives.ts'
 import { findDrop } from './read-history.ts'
 
 /**
- * Returns the facts with the history of their source. A database gets the loss and the restore time of its server's
+ * Returns the status of each source with its history. A database gets the loss and the restore time of its server's
  * WAL, if that would lose less than its dumps.
  *
  * @param inputs - The recovery points and the WAL of every source, by name.
  * @param now - The current time in epoch milliseconds.
  */
-export async function addHistory<Facts extends SourceStatus>(
+export const addHistories = <Facts extends SourceStatus>(
   config: Config,
-  facts: Facts,
+  all: readonly Facts[],
   inputs: ReadonlyMap<string, HistoryInput>,
   now: number,
+) => Promise.all(all.map((facts) => addHistory(config, facts, { all, inputs, now })))
+
+async function addHistory<Facts extends SourceStatus>(
+  config: Config,
+  facts: Facts,
+  { all, inputs, now }: { all: readonly SourceStatus[]; inputs: ReadonlyMap<string, HistoryInput>; now: number },
 ): Promise<Facts & { history?: HistorySummary; walSourceAdvice?: string }> {
   const { source, lossSeconds, defaultLossSeconds } = facts
   const own = inputs.get(source) as HistoryInput
@@ -49,11 +55,14 @@ export async function addHistory<Facts extends SourceStatus>(
     const isDamaged = findLastWindow(history.windows)?.endReason === 'damage'
     return isDamaged ? { ...described, lossSeconds: walLoss, defaultLossSeconds: walLoss } : described
   }
-  if (walLoss >= (lossSeconds ?? Number.POSITIVE_INFINITY)) return described
+
+  // A window can end after `now`, if its archive was listed late. A database cannot lose less than its server.
+  const loss = Math.max(walLoss, all.find((status) => status.source === server.source)?.lossSeconds ?? 0)
+  if (loss >= (lossSeconds ?? Number.POSITIVE_INFINITY)) return described
   return {
     ...described,
-    lossSeconds: walLoss,
-    defaultLossSeconds: Math.min(walLoss, defaultLossSeconds ?? walLoss),
+    lossSeconds: loss,
+    defaultLossSeconds: Math.min(loss, defaultLossSeconds ?? loss),
     restoreSeconds: history.walSeconds,
   }
 }
@@ -99,7 +108,7 @@ const END_LABELS: Record<HistoryWindow['endReason'], string> = {
   gap: ' (then a gap)',
   damage: ' (then damaged WAL)',
   replaced: ' (then another timeline)',
-  drop: ' (then dropped or replaced)',
+  drop: ' (when it was last seen, before it was dropped or replaced)',
 }
 const MAX_WINDOWS_SHOWN = 3
 
@@ -111,7 +120,8 @@ const MAX_WINDOWS_SHOWN = 3
 export function formatHistory(summary: HistorySummary, formatTime: (time: string) => string): string {
   const { windows, replayed, problem } = summary
   const last = windows.at(-1)
-  if (!last) return problem ? 'unknown, because the WAL cannot be read' : 'only its backups: no base backup has its WAL'
+  if (!last)
+    return `its backups only, because ${problem ? 'its WAL cannot be read' : 'no base backup leads to its WAL'}`
 
   const ranges = windows.map(({ from, to, endReason, systemId }, index) => {
     const label = (windows[index + 1] ?? last).systemId === systemId ? END_LABELS[endReason] : ' (then a new cluster)'

@@ -98,7 +98,7 @@ export interface LiveDatabase {
  * as after `pg_upgrade`, or be empty by mistake. A restore in place, an accepted shrink or a takeover decides that.
  */
 export function findClusterChange(
-  { points, windows, walSource }: RecoveryHistory,
+  { points, windows, walSource, takeoverAt }: RecoveryHistory,
   live: LiveDatabase = { state: 'unknown' },
 ): ClusterChange | undefined {
   const dumps = points.filter((point) => isRegularBackup(point) && !isAbandonedPoint(point))
@@ -110,6 +110,7 @@ export function findClusterChange(
   const isLater = (time: string | undefined) => Date.parse(time ?? '') > getWindowEnd(earlier)
   const lastOfEarlier = findNewestPoint(dumps.filter((dump) => isOfCluster(dump, earlier.systemId)))
   const isDecided =
+    isLater(takeoverAt) ||
     listRepairs(points).some(({ at, tables }) => isLater(at) && !tables) ||
     dumps.some(({ kind, createdAt, shrinkAcceptedUpTo }) =>
       isLater(kind === 'post_restore' ? createdAt : shrinkAcceptedUpTo),

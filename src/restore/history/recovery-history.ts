@@ -42,13 +42,16 @@ export interface RecoveryHistory {
   replayed: { from: string; to: string }[]
   /** The reason why the WAL cannot be read. */
   problem?: string
+  /** The time (ISO 8601) of the last takeover of the control plane, as after `recover`, if it was looked up. */
+  takeoverAt?: string
   /** How long the test restore of a recovery point took. `walSeconds` estimates a recovery from the WAL. */
   pointSeconds?: number
   walSeconds?: number
 }
 
 /** What is known about a source and its WAL. */
-export interface HistoryInput extends Pick<RecoveryHistory, 'source' | 'points' | 'problem' | 'pointSeconds'> {
+export interface HistoryInput
+  extends Pick<RecoveryHistory, 'source' | 'points' | 'problem' | 'pointSeconds' | 'takeoverAt'> {
   wal?: ObservedWindows
   /** The source that has the WAL, if it is another one. `pointSeconds` is the time of its last test restore. */
   server?: { source: string; points: readonly PointSummary[]; pointSeconds?: number }
@@ -67,12 +70,12 @@ export const isOfCluster = ({ position }: PointSummary, systemId: string | undef
  * or after it was dropped are outside its windows.
  */
 export function buildHistory(input: HistoryInput): RecoveryHistory {
-  const { source, points, wal, server, problem, pointSeconds } = input
+  const { source, points, wal, server, problem, pointSeconds, takeoverAt } = input
   const bases = server?.points ?? points
   const ofServer = wal ? listServerWindows(wal).flatMap((window) => omitDamage(window, bases)) : []
   const windows = server ? ofServer.flatMap((window) => limitToDatabase(window, input)) : ofServer
   return {
-    ...{ source, points, walSource: server?.source, bases, problem, pointSeconds },
+    ...{ source, points, walSource: server?.source, bases, problem, pointSeconds, takeoverAt },
     windows: windows.sort((a, b) => getWindowEnd(a) - getWindowEnd(b) || a.timeline - b.timeline),
     replayed: listReplayedPeriods(bases),
     walSeconds: estimateWalSeconds(input),

@@ -64,14 +64,19 @@ export async function recoverWalSource(
     const settings = getSourceConfig(config, source)
     const context = { source, config: settings, connection: await resolve(config, source), secret: resolveSecret }
     const { checks } = await openSource(await loadDriver(settings), context).preflight(job)
-    return checks.flatMap(({ required, ok, detail, next }) => (required && !ok ? `${detail}. Next: ${next}` : []))
+    return checks.flatMap(({ ok, required, report, detail, next }) =>
+      !ok && (required || report === 'warning') ? `${detail}. Next: ${next}` : [],
+    )
   }
   const problems = await check().catch((error: unknown) => [messageOf(error)])
   return {
     source,
     state: 'restored',
-    summary: `needs no restore of its own, and now streams from ${formatAddress(server)}`,
-    warnings: toWarnings('check-failed', ...problems.map((problem) => `Holdfast cannot back up ${source}: ${problem}`)),
+    summary: `needs no restore of its own, and its connection now names ${formatAddress(server)}`,
+    warnings: toWarnings(
+      'check-failed',
+      ...problems.map((problem) => `The new server is not ready for ${source}: ${problem}`),
+    ),
     notes: [
       'next: prepare that server as docs/streaming.md says. holdfast doctor lists what is missing',
       `databases and tables that the dumps exclude are only in its backups: holdfast restore ${source} --time TIME`,

@@ -3,10 +3,9 @@
  * sandboxes.
  */
 import { html } from 'ghtml'
-import { formatBytes, formatDuration, formatList, formatLocalTime, formatTimeSpan, plural } from '../../core/format.ts'
+import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../monitoring/status/health.ts'
 import { formatPotentialLoss, missesRpo, missesRto } from '../../monitoring/status/recovery-objectives.ts'
-import { formatHistory } from '../../monitoring/status/source-history.ts'
 import { EXPORT_KIT_COMMAND } from '../../monitoring/status/recovery-kit.ts'
 import { describeMissingSandboxes, type QueueStatus } from '../../temporal/task-queues.ts'
 import { runPagePath } from '../../contract/urls.ts'
@@ -26,9 +25,8 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   const standby: [string, string][] = source.warmStandby
     ? [[`Warm standby on ${source.warmStandby.server}`, html`${formatStandbyStatus(source.warmStandby, now)}`]]
     : []
-  const history: [string, string][] = source.history
-    ? [['Can go back to', html`${formatHistory(source.history, (time) => formatLocalTime(time, 'seconds'))}`]]
-    : []
+  const [oldest] = source.history?.windows ?? []
+  const history: [string, string][] = oldest ? [['Can go back to', renderTime(oldest.from)]] : []
   return [
     ...unverified,
     ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],

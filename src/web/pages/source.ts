@@ -4,7 +4,7 @@ import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { messageOf } from '../../core/errors.ts'
-import { plural } from '../../core/format.ts'
+import { formatLocalTime, plural } from '../../core/format.ts'
 import { isDegrading, omittedNames } from '../../core/points/omissions.ts'
 import type { Omission } from '../../core/records/schemas.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
@@ -19,7 +19,7 @@ import {
   type PointListing,
   readOmissions,
 } from '../../monitoring/status/list-points.ts'
-import { describeUnlinked } from '../../monitoring/status/source-history.ts'
+import { describeUnlinked, formatHistory } from '../../monitoring/status/source-history.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
 import { addRetiredSource, findRetiredSource } from '../../config/discovery/retired-sources.ts'
 import type { WebContext } from '../api.ts'
@@ -155,7 +155,7 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
     problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
 !${hasTables ? tableChangesPanel(name, marks) : ''}!${walSourceAdvice ? notice('info', undefined, html`<p>${describeUnlinked([name])}: ${walSourceAdvice}.</p>`) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
-!${panel(undefined, [figureList(listSourceFigures(source, now)), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderHistory(source), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>
@@ -180,6 +180,11 @@ function renderActions({ source, newest, reasons, warmStandby }: SourceOverview,
     reasons[0]?.remedy?.type === 'backup' ? '' : backUp,
     restore,
   ]
+}
+
+function renderHistory({ history, points }: SourceOverview): string {
+  if (!history || points === 0) return ''
+  return html`<p>It can go back to ${formatHistory(history, (time) => formatLocalTime(time, 'seconds'))}.</p>`
 }
 
 function renderLocations({ source, repositories = [] }: SourceOverview, config: Config): string {

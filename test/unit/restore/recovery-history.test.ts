@@ -128,6 +128,9 @@ describe('the default route', () => {
     [{ state: 'exists', systemId: 'new' }, { kind: 'ambiguous' }],
   ] as const)('of %o is %o', (live, route) => expect(chooseDefaultRoute(build({}), live)).toMatchObject(route))
 
+  it('is a dump after the takeover that follows recover, even before the first dump of the new cluster', () =>
+    expect(chooseDefaultRoute(build({ takeoverAt: at(11) }), { state: 'exists', systemId: 'new' }).kind).toBe('dump'))
+
   it('is a dump, with the reason, if the WAL of a lost server cannot be read', () =>
     expect(chooseDefaultRoute(build({ wal: undefined, problem: 'no answer' }), { state: 'unreachable' })).toEqual({
       kind: 'fallback',
