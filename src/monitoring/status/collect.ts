@@ -136,20 +136,18 @@ export function createOverviewCollector(
       },
     )
     const sources = await addHistories(config, separate, inputs, now)
-    const retired = listRetiredSources(config, listing.points)
-    const missingPrograms = findMissingPrograms(config, listing.points, workerPrograms)
     return assessHealth({
       at: new Date(now).toISOString(),
       sources: sources.filter(({ dropped, points, isUnknown }) => !dropped?.isAccepted || points > 0 || isUnknown),
       unlistedDatabases: await unlistedDatabases,
       ...inspectServerSources(config),
-      retiredSources: retired.length > 0 ? retired : undefined,
+      retiredSources: omitIfEmpty(listRetiredSources(config, listing.points)),
       repositories: addProjections(config, listing).filter(({ repository }) => !unreachable.has(repository)),
       unreachable: Object.fromEntries(unreachable),
       mismatched,
       damage,
       missingRecords: missingRecords || undefined,
-      missingPrograms: missingPrograms.length > 0 ? missingPrograms : undefined,
+      missingPrograms: omitIfEmpty(findMissingPrograms(config, listing.points, workerPrograms)),
       ...temporalState,
       groups: temporalState.groups.map((group) => addSiteLoss(config, group, sources)),
       drills: await inspectDrills(now, { runs, firstStarts: firstDrillStarts }),
@@ -160,6 +158,8 @@ export function createOverviewCollector(
     })
   }
 }
+
+const omitIfEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)
 
 /** Returns the error of each repository whose ID cannot be read or does not match the configuration. */
 async function checkRepositoryIds({ config, services, client }: CollectorOptions) {

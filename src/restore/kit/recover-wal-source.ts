@@ -64,8 +64,8 @@ export async function recoverWalSource(
     const settings = getSourceConfig(config, source)
     const context = { source, config: settings, connection: await resolve(config, source), secret: resolveSecret }
     const { checks } = await openSource(await loadDriver(settings), context).preflight(job)
-    return checks.flatMap(({ ok, required, report, detail, next }) =>
-      !ok && (required || report === 'warning') ? `${detail}. Next: ${next}` : [],
+    return checks.flatMap(({ ok, report, detail, next }) =>
+      !ok && report !== 'note' ? `${detail}. Next: ${next}` : [],
     )
   }
   const problems = await check().catch((error: unknown) => [messageOf(error)])
