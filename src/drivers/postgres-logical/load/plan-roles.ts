@@ -190,7 +190,7 @@ function planNewRoles(
   const others = missing.filter((role) => !plan.newRoles.includes(role) && !used.has(role) && !reserved.includes(role))
   if (others.length > 0 && !target.isCopy)
     plan.notes.push(
-      `the database does not use these missing roles of the source, so its load does not create them: ${others.join(', ')}. For their definitions, read the file "globals" after: ${formatUnpackCommand(job.manifest)}`,
+      `for this database, these missing roles of the source are not created: ${others.join(', ')}. For their definitions, read the file "globals" after: ${formatUnpackCommand(job.manifest)}`,
     )
   else if (others.length > 0 && createsRoles)
     plan.notes.push(`these roles are not created, because the database does not use them: ${formatShortList(others)}`)
