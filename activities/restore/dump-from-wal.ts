@@ -24,7 +24,6 @@ import { type AttemptContext, withContext } from '../runtime/heartbeat-context.t
 import { getSourceConfig, type RecoveryPointRef, type Services, toCollectorOptions } from '../runtime/services.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
 import { trySwitchWal } from './point-in-time.ts'
-import { getTraits } from '../../src/drivers/registry.ts'
 
 type MomentQuery = MomentRequest & { source: string; switchWal?: boolean }
 
@@ -71,9 +70,9 @@ export function createWalDumpActivities(services: Services) {
       // A switch costs the server a segment, and waits in vain if the repository accepts no writes.
       const stored = await read()
       const { walSource = '' } = stored
-      const isStreamed = getTraits(getSourceConfig(services.config, walSource)).streamedArchive !== undefined
-      const isStored =
-        isStreamed && stored.windows.some(({ completeAt }) => Date.parse(completeAt) >= Date.parse(query.time))
+      const isStored = stored.windows.some(
+        ({ endsAtCommit, completeAt }) => endsAtCommit && Date.parse(completeAt) >= Date.parse(query.time),
+      )
       const switchedAt = new Date().toISOString()
       if (isStored || query.switchWal === false || !(await trySwitchWal(services, walSource))) return plan(stored)
 

@@ -175,6 +175,11 @@ export function createRestoreActivities(services: Services) {
 /** Creates the activities that compare a recovery point with the live data. They change no live data. */
 function createPreviewActivities(services: Services) {
   return {
+    /** Throws SOURCE_UNREACHABLE unless the login for restores can reach the live server. The database may be missing. */
+    requireLiveServer: withContext(async (input: Omit<RestorePointRef, 'id'>, context): Promise<void> => {
+      await (await requireInPlaceSupport(services, input)).identify(context, { server: getServer(input.destination) })
+    }),
+
     /** Validates a restore in place, and describes the data that it would replace. */
     previewRestore: withContext(
       async (input: RestorePointRef & { safetyBackup: boolean; isRefresh: boolean }, context): Promise<Preview> => {

@@ -231,6 +231,12 @@ describe('after the loss of the server', { timeout: 600_000 }, () => {
     expect(parse(config).sources[SOURCE].connection).toContain(String(server.port))
   })
 
+  it('recover replays nothing if the new server does not answer', async () => {
+    const { text } = await recover(site.cluster, '--time', beforeAttack)
+    expect(text).toContain('orders: FAILED')
+    expect(text).not.toContain('whole-server: recover ')
+  })
+
   it('recover brings all databases to a time with one replay, and one more for a database that was dropped', async () => {
     const server = await startEmptyServer()
     const { text } = await recover(server, '--time', beforeAttack)

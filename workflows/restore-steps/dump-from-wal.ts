@@ -43,11 +43,15 @@ const recoveredDumps = new WeakMap<Run, RecoveredDump>()
  */
 export async function dumpFromWal(job: RestoreJob): Promise<RecoveredDump | undefined> {
   const { run, request, walSource } = job
-  const { source, notAfter: time, recoveryPoint, switchWal } = request
+  const { source, notAfter: time, recoveryPoint, switchWal, destination, credentials } = request
   const known = recoveredDumps.get(run)
   if (known || recoveryPoint !== 'latest') return known
   if (time && job.mayHaveUnlinkedWal) run.addWarnings(await control.checkWalLink({ source }))
   if (!walSource) return undefined
+
+  // A replay can take hours, and is of no use if its result cannot be loaded.
+  if (destination.kind === 'in-place')
+    await dataWorker(job.host, 'restore').requireLiveServer({ source, destination, credentials })
 
   const now = new Date().toISOString()
   const requested = time ?? (request.isLastCommit ? now : undefined)

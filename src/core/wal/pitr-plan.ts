@@ -59,6 +59,8 @@ export interface RecoveryWindow {
   to: { lsn: string; time: string; wal: string }
   /** True if the window consists of a single backup, because the WAL after that backup was pruned. */
   isBackupOnly?: true
+  /** True if every commit up to `to.time` is stored. Otherwise that is the time of an upload, which may be much later. */
+  endsAtCommit?: true
   /**
    * The time (ISO 8601) after which the timeline may hold only discarded writes, because another one has replaced it.
    */

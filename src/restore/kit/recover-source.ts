@@ -186,6 +186,18 @@ async function restoreFolder(
   return { state: 'restored', location: into, warnings, notes, isLive }
 }
 
+/**
+ * Returns the connection string of the server that is to get a database.
+ *
+ * @throws SOURCE_UNREACHABLE if the login fails.
+ */
+export async function connectToTarget(target = ''): Promise<string> {
+  const given = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveArgumentSecret(target)) })
+  const connection = await selectServer(given, { role: 'primary' })
+  await queryValue(connection, 'select')
+  return connection
+}
+
 const HAS_OBJECTS_SQL =
   'select exists (select from pg_class where oid >= 16384) or exists (select from pg_largeobject_metadata)'
 
@@ -196,11 +208,7 @@ const HAS_OBJECTS_SQL =
 async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise<RestoredSource> {
   const { name: source, skipUnrestorable } = job
   const { manifest, artifacts } = point
-  const target = formatConnection({
-    dbname: 'postgres',
-    ...parseConnection(await resolveArgumentSecret(job.target ?? '')),
-  })
-  const connection = await selectServer(target, { role: 'primary' })
+  const connection = await connectToTarget(job.target)
   const { name: database, roles } = readRecordedSource(manifest).database
   const server = { name: formatAddress(connection), database, isSource: true }
   const location = `${server.name}/${database}`

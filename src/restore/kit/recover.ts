@@ -17,6 +17,7 @@ import {
   type RecoveredInstallation,
   type RecoveryOptions,
   type SourceOutcome,
+  connectToTarget,
   recoverSource,
 } from './recover-source.ts'
 import { getTraits } from '../../drivers/registry.ts'
@@ -100,6 +101,12 @@ export function openRecovery(installation: RecoveredInstallation, time?: string)
       )
       const loaded = steps.filter((step) => ![undefined, 'keep', 'skip'].includes(getTarget(step)))
       const context = { config, services, signal: options.signal, onProgress: options.onProgress }
+
+      // A replay can take hours, and is of no use if its result cannot be loaded.
+      for (const step of loaded.filter(({ replay }) => replay))
+        await connectToTarget(getTarget(step)).catch((error: unknown) =>
+          Object.assign(step, { error, replay: undefined }),
+        )
 
       const sources: SourceOutcome[] = []
       await withRecoveredDatabases({ ...context, isLastCommit: time === undefined }, loaded, async (fromWal) => {

@@ -15,7 +15,7 @@ import {
   type ReplayOutcome,
   type ReplayPlan,
 } from '../../contract/wal-recovery.ts'
-import { amendError, errors, HoldfastError } from '../../core/errors.ts'
+import { amendError, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { findNewestPoint } from '../../core/points/selection-rules.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
@@ -40,15 +40,19 @@ import type { OpenedPoint } from './destinations.ts'
 import { isRepositoryUrl, type OfflineAccess, type OfflineRepositories } from './repositories.ts'
 
 /**
- * Returns the configuration with which the WAL of a source is read, or undefined if that is not needed. With the URL of
- * a repository, the newest manifests replace the configuration file.
+ * Returns the configuration with which the WAL of a source is read, if that is needed. With the URL of a repository,
+ * the newest manifests replace the configuration file. If they name WAL that cannot be read that way, returns a
+ * `problem` instead.
  */
-export async function findWalConfig(access: OfflineAccess, repositories: OfflineRepositories) {
+export async function findWalConfig(
+  access: OfflineAccess,
+  repositories: OfflineRepositories,
+): Promise<{ config?: Config; problem?: string }> {
   const { config, source, identityFile, publicKeys, repository, asOf } = access
-  if (config && !isRepositoryUrl(repository))
-    return getTraits(getSourceConfig(config, source)).canUseServerWal
-      ? { ...config, encryption: { ...config.encryption, identityFile }, signing: { ...config.signing, publicKeys } }
-      : undefined
+  if (config && !isRepositoryUrl(repository)) {
+    const keys = { encryption: { ...config.encryption, identityFile }, signing: { ...config.signing, publicKeys } }
+    return getTraits(getSourceConfig(config, source)).canUseServerWal ? { config: { ...config, ...keys } } : {}
+  }
 
   // The choice of the recovery point reports a repository that cannot be listed.
   const readNewest = async (name: string) => {
@@ -58,9 +62,16 @@ export async function findWalConfig(access: OfflineAccess, repositories: Offline
   }
   const dump = await readNewest(source).catch(() => undefined)
   const walSource = dump?.consistency.walSource
-  const base = walSource === undefined ? undefined : await readNewest(walSource)
-  const archive = base && getPhysicalBackup(base).archive
-  if (!dump || !base || !archive) return undefined
+  if (!dump || walSource === undefined) return {}
+
+  // Unreadable base backups must not prevent the restore of a dump.
+  const refuse = (reason: string) => ({
+    problem: `The WAL of ${walSource} is not used: ${reason}. To use it, restore with the configuration file and without --repository, or run holdfast recover`,
+  })
+  const base = await readNewest(walSource).catch(messageOf)
+  if (typeof base !== 'object') return refuse(base ?? 'this repository has none of its base backups')
+  const { archive } = getPhysicalBackup(base)
+  if (!archive) return refuse('it is in a repository of pgBackRest')
 
   const { database, selection } = readRecordedSource(dump)
   const { schemas, tables, excludeTables } = selection
@@ -75,7 +86,7 @@ export async function findWalConfig(access: OfflineAccess, repositories: Offline
       [base.source]: { ...shared, driver: base.driver, engine: 'basebackup', wal: { archive, stream: true } },
     },
   }
-  return viewConfigAsOf(parseConfig(JSON.stringify(settings), join(process.cwd(), 'the repository')), asOf)
+  return { config: viewConfigAsOf(parseConfig(JSON.stringify(settings), join(process.cwd(), 'the repository')), asOf) }
 }
 
 /** Runs `use` with the directory of a replayed server and a temporary repository, and removes both afterwards. */

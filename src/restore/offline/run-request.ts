@@ -13,8 +13,9 @@ import type { RestoreInput } from '../../contract/restore-request.ts'
 import { type HoldfastError, errors } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { SqlFormat } from '../../core/points/sql-formats.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { toOtherDatabase } from '../../drivers/postgres-logical/restore-target.ts'
-import { selectServer } from '../../postgres/connection/client.ts'
+import { queryValue, selectServer } from '../../postgres/connection/client.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
 import { readKeyFile } from '../../repository/key-files.ts'
@@ -79,6 +80,9 @@ export async function restoreOffline(request: RestoreInput, options: OfflineOpti
     })
   await readKeyFile('identity', access.identityFile)
 
+  // A replay can take hours, and is of no use if its result cannot be loaded.
+  if (database) await queryValue(database.connection, 'select')
+
   const restore = async (point: OpenedPoint, target?: PitrTarget) => {
     const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target })
     const restored = { ...(await restoreDirectly(point, steps)), id: point.manifest.id }
@@ -118,10 +122,13 @@ async function tryWal<T>(
   restore: (point: OpenedPoint) => Promise<T>,
 ) {
   const { access, signal, onProgress } = options
-  const config = request.recoveryPoint === 'latest' ? await findWalConfig(access, options.repositories) : undefined
+  const { config, problem } =
+    request.recoveryPoint === 'latest' ? await findWalConfig(access, options.repositories) : {}
   if (!config) {
     const warnings = access.config ? warnIfServerIgnoresWal(access.config, request) : []
-    return { restored: undefined, isLinked: false, notes: [], warnings }
+    if (request.target) warnings.push(...toWarnings('wal-missing', problem))
+    const notes = problem && !request.target ? [problem] : []
+    return { restored: undefined, isLinked: problem !== undefined, notes, warnings }
   }
 
   const services = await options.openServices(config)

@@ -7,7 +7,6 @@ import { errors, HoldfastError, hasErrorCode, ignoreErrorCodes } from '../../cor
 import { isFutureDated } from '../../core/points/selection-rules.ts'
 import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { getTraits } from '../../drivers/registry.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
 import { findUnlinkedWalSource } from '../../monitoring/status/read-history.ts'
 import type { CollectorOptions } from '../../monitoring/status/recovery-windows.ts'
@@ -67,7 +66,7 @@ async function planRoute(
   // Without any route, the database may still have existed before its first backup. Only a replay can tell.
   try {
     const { warnings, ...chosen } = await chooseBase(context, history, request, route?.window)
-    const replay = { ...describeReplay(context, history, request, route?.window), ...chosen, dumpId: route?.point?.id }
+    const replay = { ...describeReplay(history, request, route?.window), ...chosen, dumpId: route?.point?.id }
     return { replay, isVerified: route?.isVerified ?? false, warnings }
   } catch (error) {
     if (!(error instanceof HoldfastError) || hasErrorCode(error, 'TARGET_AMBIGUOUS', 'CANCELLED')) throw error
@@ -76,8 +75,7 @@ async function planRoute(
 }
 
 function describeReplay(
-  { config }: WalRecoveryContext,
-  { source, points, walSource = '' }: RecoveryHistory,
+  { source, points }: RecoveryHistory,
   { time, isDropped, isSwitched }: MomentRequest,
   window: HistoryWindow | undefined,
 ): Omit<ReplayPlan, 'base' | 'timeline'> {
@@ -85,9 +83,8 @@ function describeReplay(
   if (!window) return { ...database, time, stopTime: time }
 
   // WAL that is not streamed ends at the time of an upload, which may have had much older commits.
-  const { endReason, to, droppedBy = '' } = window
-  const isStreamed = getTraits(getSourceConfig(config, walSource)).streamedArchive !== undefined
-  const completeAt = isStreamed || (isSwitched && endReason === 'last-commit') ? window.completeAt : undefined
+  const { endReason, endsAtCommit, to, droppedBy = '' } = window
+  const completeAt = endsAtCommit || (isSwitched && endReason === 'last-commit') ? window.completeAt : undefined
 
   // The WAL after such an end exists, but must not be replayed.
   const isCut = Date.parse(time) > getWindowEnd(window) && (endReason === 'damage' || window.replacedAt !== undefined)

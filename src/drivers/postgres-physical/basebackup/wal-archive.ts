@@ -158,7 +158,9 @@ export async function readRecoverableWindows(
   if (source.config.wal.stream || archive.replicaRepository !== undefined)
     await mapConcurrently(found.windows, async (window) => {
       const cluster = clusters.find(({ systemId }) => systemId === window.systemId) as ClusterHistory
-      window.to.time = await readWindowEnd(archive, window, cluster.archive)
+      const { time, isCommit } = await readWindowEnd(archive, window, cluster.archive)
+      window.to.time = time
+      if (isCommit) window.endsAtCommit = true
     })
   return found
 }
@@ -171,7 +173,7 @@ async function readWindowEnd(
   archive: FetchableWalArchive,
   { systemId, timeline, from, to }: RecoveryWindow,
   listing: WalArchiveListing,
-): Promise<string> {
+): Promise<{ time: string; isCommit: boolean }> {
   const readRecord = async (wal: string) => {
     const whole = await findClusterWalRecord(archive, wal, systemId)
     const piece = whole ? undefined : (await listPieceChain(archive, wal, systemId)).at(-1)
@@ -188,9 +190,10 @@ async function readWindowEnd(
     const record = await readRecord(wal).catch(ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY'))
     if (!record || record.lastCommitAt === null) continue
     const time = record.lastCommitAt ?? record.archivedAt
-    return Date.parse(time) > Date.parse(from.time) ? time : from.time
+    if (Date.parse(time) <= Date.parse(from.time)) break
+    return { time, isCommit: record.lastCommitAt !== undefined }
   }
-  return from.time
+  return { time: from.time, isCommit: true }
 }
 
 /**
