@@ -13,6 +13,7 @@ import { benchRocksdb } from './rocksdb.ts'
 import { benchScale } from './scale.ts'
 import { benchServerRestore } from './server-restore.ts'
 import { startSource } from './source.ts'
+import { benchSpeed, SPEED_PARTS } from './speed.ts'
 import { startBenchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
 import { benchTables } from './tables.ts'
@@ -46,6 +47,7 @@ export const GROUPS: readonly BenchGroup[] = [
     },
   },
   { parts: ['server'], run: async (bench) => benchServerRestore(bench, await startSource(bench)) },
+  { parts: SPEED_PARTS, run: benchSpeed },
   { parts: ['tenants'], run: benchTenants },
   { parts: RESTIC_PARTS, run: benchRestic },
   { parts: DAY_PARTS, run: benchDay },

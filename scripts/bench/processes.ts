@@ -69,7 +69,8 @@ export async function measureProcess<T>(
   return { result, seconds, peak: readResidentMb(pid, 'VmHWM'), samples, children }
 }
 
-function readProcessFile(pid: number | string, name: string): string {
+/** Returns a file of /proc/PID, or an empty text if the process has exited. */
+export function readProcessFile(pid: number | string, name: string): string {
   try {
     return readFileSync(`/proc/${pid}/${name}`, 'utf8')
   } catch {

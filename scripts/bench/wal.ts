@@ -1,31 +1,22 @@
 /** Times `wal push` and `wal fetch` for a backlog of real segments, against asynchronous pgBackRest. */
-import { once } from 'node:events'
-import { readdir, rm, writeFile } from 'node:fs/promises'
-import { type AddressInfo, connect, createServer } from 'node:net'
+import { readdir, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { run } from '../../src/util/process/run.ts'
 import { findProgram } from '../toolbox/find.ts'
-import { type BackrestRepo, createStanza, writePgbackrestConfig } from '../toolbox/pgbackrest.ts'
+import { createStanza, writePgbackrestConfig } from '../toolbox/pgbackrest.ts'
 import { type Cluster, createCluster, createPostgresDir, OS_USER } from '../toolbox/postgres.ts'
-import { startS3 } from '../toolbox/s3.ts'
 import type { Bench } from './bench.ts'
+import { type BenchStore, openDistantS3 } from './distant-s3.ts'
 import { fillOrderTables } from './fill.ts'
 import { configureHoldfast, createKeys, installPackage } from './installation.ts'
-import { BUCKET, DATABASE, STANZA } from './names.ts'
+import { DATABASE, STANZA } from './names.ts'
 import { formatBusyCores, measureInRounds, type Variant } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
 
 const SEGMENTS = 31
-const LATENCY_MS = 30
-
-/** A store. `create` returns both tools' settings for a new repository in it. */
-interface WalStore {
-  label: string
-  create(name: string): Promise<{ holdfast: object; pgbackrest: BackrestRepo }>
-}
 
 /** Sets up a tool with an empty archive, and returns its shell commands without their file arguments. */
-type ArchiverSetup = (store: WalStore, name: string) => Promise<{ push: string; fetch: string }>
+type ArchiverSetup = (store: BenchStore, name: string) => Promise<{ push: string; fetch: string }>
 
 export async function benchWal(bench: Bench): Promise<void> {
   const { cluster, segments } = await createBacklog(bench)
@@ -117,41 +108,10 @@ function preparePgbackrest({ dir }: Bench, { dataDir, port, socketDir }: Cluster
   }
 }
 
-const openFolderStore = ({ dir }: Bench): WalStore => ({
+const openFolderStore = ({ dir }: Bench): BenchStore => ({
   label: 'folder',
   async create(name) {
     const path = await createPostgresDir(join(dir, `${name}-store`))
     return { holdfast: { type: 'folder', path }, pgbackrest: { type: 'posix', path } }
   },
 })
-
-async function openDistantS3(bench: Bench): Promise<WalStore> {
-  const s3 = await startS3({ program: 'versitygw', dir: join(bench.dir, 's3') })
-  bench.cleanup.add(() => s3.stop())
-  await s3.createBucket(BUCKET)
-  const secretFile = join(bench.dir, 's3-secret')
-  await writeFile(secretFile, s3.secretAccessKey)
-  const endpoint = `https://127.0.0.1:${await startDelayingProxy(bench, s3.port)}`
-  const shared = { type: 's3', bucket: BUCKET, endpoint, caFile: s3.caFile, accessKeyId: s3.accessKeyId } as const
-  return {
-    label: `S3 with ${LATENCY_MS} ms of latency`,
-    create: async (name) => ({
-      holdfast: { ...shared, prefix: `${name}/`, secretAccessKey: `\${file:${secretFile}}` },
-      pgbackrest: { ...shared, path: `/${name}`, secretAccessKey: s3.secretAccessKey },
-    }),
-  }
-}
-
-/** Starts a TCP proxy that delays the server's bytes without limiting their rate. Returns its port. */
-async function startDelayingProxy({ cleanup }: Bench, port: number): Promise<number> {
-  const proxy = createServer({ noDelay: true }, (client) => {
-    const server = connect({ host: '127.0.0.1', port, noDelay: true })
-    client.on('error', () => server.destroy()).pipe(server)
-    server.on('data', (chunk) => setTimeout(() => client.write(chunk), LATENCY_MS))
-    server.on('end', () => setTimeout(() => client.end(), LATENCY_MS))
-    server.on('error', () => client.destroy())
-  })
-  await once(proxy.listen(0, '127.0.0.1'), 'listening')
-  cleanup.add(async () => void proxy.close())
-  return (proxy.address() as AddressInfo).port
-}
