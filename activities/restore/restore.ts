@@ -4,7 +4,7 @@ import { type Config, isDump } from '../../src/config/schema.ts'
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import { isLiveDestination, type RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
-import { errors } from '../../src/core/errors.ts'
+import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import { toWalTarget } from '../../src/core/wal/pitr-plan.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import type { InPlaceCommitResult } from '../../src/driver-kit/driver.ts'
@@ -177,7 +177,12 @@ function createPreviewActivities(services: Services) {
   return {
     /** Throws SOURCE_UNREACHABLE unless the login for restores can reach the live server. The database may be missing. */
     requireLiveServer: withContext(async (input: Omit<RestorePointRef, 'id'>, context): Promise<void> => {
-      await (await requireInPlaceSupport(services, input)).identify(context, { server: getServer(input.destination) })
+      const { identify } = await requireInPlaceSupport(services, input)
+      await identify(context, { server: getServer(input.destination) }).catch((error: unknown) => {
+        if (!hasErrorCode(error, 'SOURCE_UNREACHABLE') || !error.retryable) throw error
+        const alternative = `If the server is lost, restore its last stored commit to a new instance: holdfast restore ${input.source}. For another server, add --server NAME --into DATABASE`
+        throw amendError(error, { next: `${error.next}. ${alternative}` })
+      })
     }),
 
     /** Validates a restore in place, and describes the data that it would replace. */

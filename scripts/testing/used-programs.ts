@@ -47,6 +47,6 @@ function namesProgram(file: string, source: string, name: string): boolean {
   if (version === undefined) return source.includes(`'${name}'`) || source.includes(`'${NEEDED_WITH[name] ?? name}'`)
 
   // A test selects another PostgreSQL server by its name or by its version. The toolbox only lists the versions.
-  const pattern = `postgres-(${version}|\\$\\{\\w+\\})${suffix}['\`]|version: '?${version}${suffix}[', ]`
+  const pattern = `postgres-(${version}|\\$\\{\\w+\\})${suffix}['\`]|version: '?${version}${suffix}[', ]|[[ ]${version}${suffix}(, \\d+)*\\] as const`
   return file.startsWith('test/') && new RegExp(pattern).test(source)
 }

@@ -203,5 +203,6 @@ function formatNextSteps(file: string, waiting: string[]): string[] {
     `  cd ${quoteShellArg(dirname(file))} && ${holdfast} up${option}`,
     `The status then says that Temporal started empty, as expected. To acknowledge that, and to stop the old installation`,
     `if it ever returns: ${holdfast} take-over --here${option}`,
+    `Then take new backups, because the existing ones may be older than the recovered data: ${holdfast} backup --all${option}`,
   ]
 }

@@ -12,6 +12,7 @@ import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { formatLocalTime } from '../../src/core/format.ts'
 import type { SourceOverview } from '../../src/monitoring/status/health.ts'
+import { formatWindow } from '../../src/monitoring/status/source-history.ts'
 import { queryColumn } from '../../src/postgres/connection/client.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { openBrowser } from '../support/browser.ts'
@@ -112,7 +113,7 @@ const COLUMNS: Record<string, (row: Row) => Promise<void>> = {
     const { windows = [] } = (await readStatus(source)).history ?? {}
     const listed = (await readPage(`/sources/${source}/restore?time`)).match(/<li>[^<]+ to [^<]+<\/li>/g) ?? []
     const format = (time: string) => formatLocalTime(time, 'seconds')
-    expect(listed).toEqual(windows.map(({ from, to }) => `<li>${format(from)} to ${format(to)}</li>`))
+    expect(listed).toEqual(windows.map(({ from, to }) => `<li>${formatWindow(from, to, format)}</li>`))
     await expect
       .poll(async () => (await readPage(`/sources/${source}`)).includes('Can go back to'), WAIT)
       .toBe(windows.length > 0)

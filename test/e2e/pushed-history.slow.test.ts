@@ -127,7 +127,7 @@ describe('a database with pushed WAL', { timeout: 400_000 }, () => {
     const before = await listPoints()
     await live.stop()
     const { stderr } = await cli('restore', 'orders', '--in-place')
-    expect(stderr).toContain('SOURCE_UNREACHABLE')
+    expect(stderr).toMatch(/SOURCE_UNREACHABLE.*If the server is lost/s)
     expect(await listPoints()).toEqual(before)
   })
 })

@@ -25,6 +25,7 @@ export async function describeLostState(
     `${stateFile} ${cause}, so Temporal started empty. ${finding}\n` +
     '  Kept: recovery points, verifications, holds and the audit log.\n' +
     '  Lost: the list of runs, runs in progress, open approvals, and pauses of schedules. Repeat any restore that was running.\n' +
+    '  If this installation replaces a lost one, stop that one for good: holdfast take-over --here\n' +
     '  Backups resume, but nothing is pruned. Pause again any schedule that must not run, and then: holdfast apply'
   )
 }

@@ -112,6 +112,10 @@ const END_LABELS: Record<HistoryWindow['endReason'], string> = {
 }
 const MAX_WINDOWS_SHOWN = 3
 
+/** Formats the ends of a window (ISO 8601). A window without a whole second is not rounded, which would miss it. */
+export const formatWindow = (from: string, to: string, formatTime: (time: string) => string): string =>
+  Date.parse(from) % 1000 === 0 ? `${formatTime(from)} to ${formatTime(to)}` : `${from} to ${to}`
+
 /**
  * Describes the windows of a source in one phrase, like `any second from … to …; WAL replayed up to …`.
  *
@@ -125,13 +129,13 @@ export function formatHistory(summary: HistorySummary, formatTime: (time: string
 
   const ranges = windows.map(({ from, to, endReason, systemId }, index) => {
     const label = (windows[index + 1] ?? last).systemId === systemId ? END_LABELS[endReason] : ' (then a new cluster)'
-    return `from ${formatTime(from)} to ${formatTime(to)}${label}`
+    return `from ${formatWindow(from, to, formatTime)}${label}`
   })
   const hidden = ranges.length > MAX_WINDOWS_SHOWN ? [`${ranges.length - MAX_WINDOWS_SHOWN} earlier windows`] : []
   const tested = replayed.findLast(({ to }) => Date.parse(to) > Date.parse(windows[0]?.from ?? ''))
   const verification = tested
     ? `WAL replayed from ${formatTime(tested.from)} to ${formatTime(tested.to)}, the rest only stored`
-    : 'WAL stored, but not replayed yet'
+    : 'WAL stored, but not verified by a replay yet'
   return `any second ${[...ranges.slice(-MAX_WINDOWS_SHOWN), ...hidden].join(', and ')}; ${verification}`
 }
 

@@ -5,6 +5,7 @@ import { getConfigEntry } from '../../config/lookup.ts'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
 import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
 import { getWindowStart } from '../../core/wal/pitr-plan.ts'
+import { formatWindow } from '../../monitoring/status/source-history.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { findVerifiedAlternative, newestFirst } from '../../core/points/selection-rules.ts'
 import { formatWarning } from '../../core/warnings.ts'
@@ -212,7 +213,7 @@ function renderWindows(data: RestorePageData, now: number): string {
   const isForked = new Set(windows.map(({ timeline }) => timeline)).size > 1
   const lines = windows.map(
     ({ from, to, timeline }) =>
-      html`<li>${formatLocalTime(getWindowStart({ from, to }), 'seconds')} to ${formatLocalTime(to.time, 'seconds')}${isForked ? `, on timeline ${timeline}` : ''}</li>`,
+      html`<li>${formatWindow(getWindowStart({ from, to }), to.time, (time) => formatLocalTime(time, 'seconds'))}${isForked ? `, on timeline ${timeline}` : ''}</li>`,
   )
   const gaps = windows.filter(({ endReason }) => endReason === 'gap' || endReason === 'damage').length
   return panel('Recovery windows', [
