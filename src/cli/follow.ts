@@ -3,7 +3,7 @@
  * confirmation.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import { ServiceError, type WorkflowHandle } from '@temporalio/client'
+import { ServiceError, type WorkflowExecutionDescription, type WorkflowHandle } from '@temporalio/client'
 import { readConfigSummary } from '../config/temporal-endpoint.ts'
 import { DRILL_WAITING_PHASES } from '../contract/drills.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
@@ -33,7 +33,11 @@ import type { CommandOutput } from './output.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 
 const POLL_INTERVAL_MS = 500
+/** While the history of a run does not grow, the interval rises to that of the workers' heartbeats. */
+const MAX_POLL_INTERVAL_MS = 2_000
 const WORKER_CHECK_INTERVAL_MS = 3_000
+/** An unchanged run is still queried this often, to notice that its worker is gone. */
+const VIEW_MAX_AGE_MS = 10_000
 /** The timeout of a workflow query. Without a worker, the server would hold the request for a long time. */
 const QUERY_TIMEOUT_MS = 5_000
 const NO_WORKER_HINT =
@@ -168,10 +172,10 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
   for (const signal of INTERRUPT_SIGNALS) process.on(signal, onInterrupt)
   const result = handle.client.connection.withAbortSignal(requests.signal, () => handle.result())
   result.then(onEnd, onEnd)
+  const poll = createRunPoller(handle, requests.signal)
   try {
-    // The first poll waits too, so that it does not compete with the start of the run.
-    while (await Promise.race([delay(POLL_INTERVAL_MS, true, { signal: requests.signal }), stopped.promise])) {
-      const view = await Promise.race([queryRunView(handle, requests.signal), stopped.promise])
+    while (!hasEnded && !isInterrupted) {
+      const { view, description } = (await Promise.race([poll(), stopped.promise])) ?? {}
       if (view === 'unanswered') {
         const hint = await Promise.race([explainUnansweredQuery(handle, requests.signal), stopped.promise])
         if (hint) output.settled(hint)
@@ -181,11 +185,12 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
         if (view.decision && view.decision.expiresAt !== shownExpiry)
           output.note(formatDecision(view.decision).join('\n'))
         shownExpiry = view.decision?.expiresAt
-        const progress = await fetchProgressText(handle, output.live)
+        const progress = description && formatActivityProgress(description, output.live)
         showFinishedSteps(output, view)
-        if (Date.now() - workersCheckedAt > WORKER_CHECK_INTERVAL_MS) {
+        if (description && Date.now() - workersCheckedAt > WORKER_CHECK_INTERVAL_MS) {
           workersCheckedAt = Date.now()
-          for (const line of await describeMissingWorkers(handle).catch(() => [])) output.settled(line)
+          for (const line of await describeMissingWorkers(handle, Date.now(), description).catch(() => []))
+            output.settled(line)
         }
         const commands = formatRunCommands(listRunCommands(handle.workflowId, view)).join('\n')
         if (commands !== '' && commands !== shownCommands) output.note(commands)
@@ -205,6 +210,30 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
     if (!isInterrupted) for (const signal of INTERRUPT_SIGNALS) process.off(signal, onInterrupt)
     // Cancel pending requests and the timer, which would otherwise delay the exit of the process.
     requests.abort()
+  }
+}
+
+/**
+ * Returns a function that waits, and then reads the state of a run. A query costs Temporal and a worker much more than a
+ * description does, and its answer changes only with the history, so the last answer is reused.
+ */
+function createRunPoller(handle: WorkflowHandle, signal: AbortSignal) {
+  const { connection } = handle.client
+  const describe = () => connection.withDeadline(Date.now() + QUERY_TIMEOUT_MS, () => handle.describe())
+  let intervalMs = POLL_INTERVAL_MS
+  let last: { position?: string; view?: Awaited<ReturnType<typeof queryRunView>>; at: number } = { at: 0 }
+  return async () => {
+    // The first poll waits too, so that it does not compete with the start of the run.
+    await delay(intervalMs, undefined, { signal })
+
+    // Progress is optional, so an error must not fail the command.
+    const description = await connection.withAbortSignal(signal, describe).catch(() => undefined)
+    const position = description && `${description.runId} ${description.historyLength}`
+    const isUnchanged = position !== undefined && position === last.position && typeof last.view === 'object'
+    intervalMs = isUnchanged ? Math.min(1.5 * intervalMs, MAX_POLL_INTERVAL_MS) : POLL_INTERVAL_MS
+    if (!isUnchanged || Date.now() - last.at > VIEW_MAX_AGE_MS)
+      last = { position, view: await queryRunView(handle, signal), at: Date.now() }
+    return { view: last.view, description }
   }
 }
 
@@ -242,12 +271,12 @@ async function queryRunView(handle: WorkflowHandle, signal: AbortSignal): Promis
  * Returns the progress of the running activities as text. If the output is not a terminal, includes only activities
  * that are waiting for another run.
  */
-async function fetchProgressText(handle: WorkflowHandle, live: boolean): Promise<string> {
+function formatActivityProgress(description: WorkflowExecutionDescription, live: boolean): string {
   try {
-    const shown = readActivityProgress(await handle.describe()).filter(({ behind }) => live || behind)
+    const shown = readActivityProgress(description).filter(({ behind }) => live || behind)
     return shown.map(formatProgress).filter(Boolean).join('; ')
   } catch {
-    // Progress is optional, so an error must not fail the command.
+    // A heartbeat that is not JSON must not fail the command.
     return ''
   }
 }

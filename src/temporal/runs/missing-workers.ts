@@ -1,5 +1,5 @@
 /** Finds the hosts for whose workers a run is waiting. */
-import type { WorkflowHandle } from '@temporalio/client'
+import type { WorkflowExecutionDescription, WorkflowHandle } from '@temporalio/client'
 import { defaultPayloadConverter } from '@temporalio/common'
 import { hostOfQueue, isDataWorker } from '../../contract/queues-and-roles.ts'
 import { toRestoreScope } from '../../contract/restore-scope.ts'
@@ -14,9 +14,14 @@ const SCHEDULED = 1
  * Returns a message for each host whose worker has not started a step of the run, with the commands that go on.
  *
  * @param now - The present, in epoch milliseconds.
+ * @param description - Saves a request if the caller has it already.
  */
-export async function describeMissingWorkers(handle: WorkflowHandle, now = Date.now()): Promise<string[]> {
-  const { raw, type } = await handle.describe()
+export async function describeMissingWorkers(
+  handle: WorkflowHandle,
+  now = Date.now(),
+  description?: WorkflowExecutionDescription,
+): Promise<string[]> {
+  const { raw, type } = description ?? (await handle.describe())
   const waiting = (raw.pendingActivities ?? []).filter(
     ({ state, scheduledTime }) =>
       state === SCHEDULED && now - Number(scheduledTime?.seconds) * 1000 > MAX_START_DELAY_MS,

@@ -1,6 +1,6 @@
 /** Tests the end of `holdfast run follow` with a fake run that answers queries in a fixed order. */
 import type { WorkflowHandle } from '@temporalio/client'
-import { expect, test, vi } from 'vitest'
+import { expect, onTestFinished, test, vi } from 'vitest'
 import type { CommandContext } from '../../../src/cli/context.ts'
 import { followRun } from '../../../src/cli/follow.ts'
 import { createOutput } from '../../../src/cli/output.ts'
@@ -50,4 +50,19 @@ test.each([
   await followRun({ output: createOutput(false, streams) } as CommandContext, run)
   expect(streams.stderr.includes('Start holdfast up')).toBe(isAdvised)
   expect(streams.stderr.includes('is unknown')).toBe(!isAdvised)
+})
+
+test('queries a run again only after its history has grown', async () => {
+  vi.useFakeTimers({ toFake: ['Date'] })
+  onTestFinished(() => void vi.useRealTimers())
+  const end = Promise.withResolvers<string>()
+  const lengths = [5, 5, 9]
+  const query = vi.fn(async () => {
+    if (lengths.length === 0) end.resolve('a point')
+    return view('running')
+  })
+  const describe = async () => ({ historyLength: lengths.shift(), raw: {}, memo: { steps: [] } })
+  const run = Object.assign(runThatEnds(), { query, describe, result: () => end.promise })
+  await followRun({ output: createOutput(false, catchStreams()) } as CommandContext, run)
+  expect(query).toHaveBeenCalledTimes(2)
 })
