@@ -1,6 +1,6 @@
 /** Divides the CPU time of one command among the processes of `holdfast up`, and finds its busiest thread. */
 import { readdirSync, writeFileSync } from 'node:fs'
-import { readCpuSeconds, readProcessFile, readResidentMb } from './processes.ts'
+import { listProcessTree, readCpuSeconds, readProcessFile, readResidentMb } from './processes.ts'
 import { cpuSeconds } from './rounds.ts'
 
 const SAMPLE_MS = 250
@@ -22,11 +22,11 @@ export interface CpuBudget {
 
 const listThreads = (pid: number): string[] => readdirSync(`/proc/${pid}/task`).map((id) => `${pid}/task/${id}`)
 
-const listChildren = (pid: number, name: RegExp): number[] =>
+const listChildren = (pid: number, command: RegExp): number[] =>
   readProcessFile(pid, `task/${pid}/children`)
     .split(' ')
     .map(Number)
-    .filter((child) => name.test(readProcessFile(child, 'comm')))
+    .filter((child) => command.test(readProcessFile(child, 'cmdline')))
 
 /**
  * Runs a command as a child of this process, and observes the processes meanwhile. A thread or a Node child that ends
@@ -38,7 +38,8 @@ export async function measureCpuBudget(
   { worker, server }: { worker: number; server: number },
   runCommand: () => Promise<unknown>,
 ): Promise<CpuBudget> {
-  const temporal = listChildren(worker, /^temporal/).map(String)
+  // Before the command, the worker's only descendants are Temporal and the programs around it.
+  const temporal = (await listProcessTree(worker)).slice(1).map(({ pid }) => String(pid))
   const readTotals = () => ({
     ...readCpuSeconds(worker),
     command: readCpuSeconds('self').children,
@@ -55,7 +56,7 @@ export async function measureCpuBudget(
         thread,
         Math.max(threads.get(thread) ?? 0, readCpuSeconds(thread).own - (threadsBefore.get(thread) ?? 0)),
       )
-    const running = listChildren(worker, /^(node|MainThread)/)
+    const running = listChildren(worker, /-program\.[jt]s/).filter((pid) => !temporal.includes(String(pid)))
     for (const pid of running) helpers.set(pid, Math.max(helpers.get(pid) ?? 0, readCpuSeconds(pid).own))
     peakMb = Math.max(peakMb, sum([worker, ...running].map((pid) => readResidentMb(pid, 'VmRSS'))))
   }

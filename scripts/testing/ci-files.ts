@@ -19,6 +19,7 @@ const DATA_LOSS_GUARDS = [
   'drivers/files/files-edges',
   'drivers/common/own-storage',
   'drivers/postgres-logical/postgres-definitions',
+  'drivers/postgres-logical/postgres-load-order',
   'drivers/postgres-logical/postgres-logical-cases',
   'drivers/postgres-logical/postgres-logical-migrations',
   'drivers/postgres-logical/postgres-logical-parallel',

@@ -21,6 +21,9 @@ import { findConditionProblem } from '../core/row-condition.ts'
 /** How a restore treats the existing data of its destination: it refuses that data, replaces it, or adds to it. */
 export const RESTORE_MODES = ['empty', 'replace', 'upsert'] as const
 
+/** The highest number of tables or indexes that a restore loads at once. */
+export const MAX_JOBS = 32
+
 function buildFields() {
   const name = z.string().min(1)
   const names = z.array(name).min(1).optional()
@@ -59,6 +62,15 @@ function buildFields() {
       .optional()
       .describe('the role that replaces each role of the source; * stands for all that cannot be kept'),
     createRoles: flag.describe('create the roles that the database uses and the server lacks'),
+    jobs: z
+      .number()
+      .int()
+      .min(1)
+      .max(MAX_JOBS)
+      .optional()
+      .describe(
+        'PostgreSQL dumps: the number of tables or indexes to load at once; by default, it follows the destination',
+      ),
 
     // Which parts
     parts: names.describe('restore only these parts of the recovery point'),
@@ -195,7 +207,7 @@ export function findRestoreConflict(request: Partial<RestoreInput>, label: (fiel
 
 /** Returns the options that a request passes to the driver of its source. */
 export function toDriverOptions(request: Partial<RestoreInput>) {
-  const { parts, tables, mode, roles, createRoles, skipUnrestorable, acceptDifferences } = request
+  const { parts, tables, mode, roles, createRoles, skipUnrestorable, acceptDifferences, jobs } = request
   const { time, sequence, endOfLog } = request.target ?? {}
   // With a server, `into` is the name of the database, which is part of the destination.
   const into = request.server === undefined ? request.into : undefined
@@ -211,6 +223,7 @@ export function toDriverOptions(request: Partial<RestoreInput>) {
     createRoles,
     skipUnrestorable,
     acceptDifferences,
+    jobs,
   }
 }
 
@@ -240,6 +253,7 @@ const COMMAND_OPTIONS: Partial<Record<RestoreField, string>> = {
   asOf: '--as-of',
   credentials: '--credentials',
   createRoles: '--create-roles',
+  jobs: '--jobs',
   skipUnrestorable: '--skip-unrestorable',
   scenario: '--scenario',
   reason: '--reason',

@@ -231,6 +231,8 @@ export interface DriverRestoreOptions {
    * backup.
    */
   acceptDifferences?: readonly string[]
+  /** The number of tables or indexes to load at once. By default, it follows the size of the destination. */
+  jobs?: number
 }
 
 /** The position at which a point-in-time recovery stops. */
@@ -281,6 +283,8 @@ export interface RestoredInstance {
    * default.
    */
   hasExternalData?: boolean
+  /** For the verification that follows at once: the tables that were found equal to the backup during the restore. */
+  matchedTables?: string[]
 }
 
 /** The result of a restore to a new instance. */

@@ -126,6 +126,11 @@ export function addRestoreCommands(program: CliCommand): void {
     .optionsGroup('Adapting a PostgreSQL database to its server:')
     .option('--role <old=new>', "give a role's objects to another role; repeatable", collectRepeated)
     .option('--create-roles', 'create the roles that the database uses and the server lacks')
+    .option(
+      '--jobs <number>',
+      'tables or indexes of a dump to load at once (default: by the size of the destination)',
+      Number,
+    )
     .optionsGroup('Where to read from:')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
     .option(...AS_OF_OPTION)
@@ -272,7 +277,7 @@ function refuseOfflineConflicts(request: RestoreInput, { format }: OfflineFlags)
   exclude(['parts', 'mode', 'tables', 'target.sequence'], '--offline, which restores the whole recovery point')
   exclude(['reason', 'scenario'], '--offline, which writes no audit record')
   if (request.inPlace) exclude(['into', 'target.endOfLog'], '--offline --in-place')
-  else if (!request.server) exclude(['skipUnrestorable'], 'an offline restore into a folder')
+  else if (!request.server) exclude(['skipUnrestorable', 'jobs'], 'an offline restore into a folder')
   if (format) exclude(['inPlace', 'server'], '--format')
   if (used.has('recoveryPoint')) exclude(['target'], 'both a recovery point and --offline')
 }

@@ -39,7 +39,7 @@ const common = {
 
 const databaseDriver: Driver<LogicalSourceConfig> = {
   ...common,
-  restoreOptions: ['tables'],
+  restoreOptions: ['tables', 'jobs'],
   preflight: preflightDatabase,
   backup: backUpDatabase,
   restore: restoreDatabase,
@@ -50,7 +50,7 @@ const databaseDriver: Driver<LogicalSourceConfig> = {
 
 const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Driver<EventStoreConfig> => ({
   ...common,
-  restoreOptions: ['sequence'],
+  restoreOptions: ['sequence', 'jobs'],
   partsHint: 'lenses',
   preflight: preflightEventStore,
   backup: backUpEventStore,

@@ -64,7 +64,7 @@ type CheckJob = Omit<ConfirmedJob<LogicalSourceConfig>, 'dir'>
  * name. The login needs CREATEDB and the rights of the owners.
  */
 export const databaseInPlace = {
-  restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable', 'acceptDifferences'],
+  restoreOptions: ['server', 'roles', 'createRoles', 'skipUnrestorable', 'acceptDifferences', 'jobs'],
   identify: async ({ connection }, options) => identifyDatabase(await connectToServer({ connection, options })),
   async check(job) {
     requireKnownDigestMethod(job.manifest)

@@ -16,7 +16,7 @@ import {
   startInstance,
 } from '../../postgres/instance/isolated-instance.ts'
 import { configureScratchInstance, type ScratchSetup } from '../../postgres/instance/scratch-settings.ts'
-import type { ServerSettings } from '../../postgres/server/server-settings.ts'
+import { readRecordedSettings, type ServerSettings } from '../../postgres/server/server-settings.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { run } from '../../util/process/run.ts'
 import { SCRATCH_USER } from '../../util/process/launch.ts'
@@ -38,6 +38,7 @@ import {
   describeWorkEntries,
   listWorkEntries,
 } from '../../postgres/backup/work-objects.ts'
+import { readMachine, SESSIONS_PER_JOB, sizeInstanceLoad } from './load/size-load.ts'
 import { readEntries } from './load/plan-load.ts'
 
 /**
@@ -64,11 +65,10 @@ export const LOAD_SETTINGS = {
  */
 export const CONTENTS_FILE = 'contents'
 
-const CONNECTIONS = 30
+const countConnections = (jobs: number): number => Math.max(30, 10 + SESSIONS_PER_JOB * jobs)
 const SCRATCH_SETTINGS = {
   ...LOAD_SETTINGS,
   checkpoint_timeout: '30min',
-  max_connections: String(CONNECTIONS),
   lc_messages: 'C',
 }
 
@@ -85,7 +85,8 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   const binDir = await findRestoreBinDir(job)
   await makeScratchFolder(dir, SCRATCH_USER)
   await requireSpace(job, tables ? await estimateDumpFraction(job, tables) : 1)
-  const setup = await initScratchInstance(job, binDir)
+  const { jobs, indexMemory } = await chooseLoadSize(job)
+  const setup = await initScratchInstance(job, binDir, jobs)
 
   const server = { host: scratchSocketDir(dir), port: '5432', user: bootstrapRole }
   // The restored database settings may include a `temp_file_limit` that is too low to build an index. It is lifted only
@@ -100,7 +101,10 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     connection,
     database,
     dir: join(dir, 'dump'),
-    jobs: config.jobs,
+    jobs,
+    indexMemory: indexMemory ?? setup.settings['maintenance_work_mem'],
+    analyzedTables: [],
+    matchedTables: job.depth === 'full' && !config.events ? [] : undefined,
     isSuperuser: true,
     isIsolated: true,
     tables,
@@ -113,7 +117,6 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   load.shouldSkip = (entry) => providerOnly.has(describeEntry(entry)) || workIds.has(entry.id)
   const loadNotes = describeWorkEntries(manifest, workEntries)
   load.onNote = (note) => loadNotes.push(note)
-  load.indexMemory = setup.settings['maintenance_work_mem']
   let contents: Buffer | undefined
   load.onContents = (stored) => {
     contents = stored
@@ -141,11 +144,10 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     dir,
     connection: formatConnection({ ...server, dbname: database }),
     database,
+    matchedTables: load.matchedTables,
   }
   warnings.push(...(await warnAboutDumpLosses(target.connection, job.signal)))
-  // A sample of 3,000 rows per table is enough for checks, and takes a tenth of the time of the default.
-  if (!tables)
-    warnings.push(...toWarnings('statistics', ...(await analyzeTables(load, 'set default_statistics_target = 10'))))
+  if (!tables) warnings.push(...toWarnings('statistics', ...(await analyzeTables(load))))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
   const notes = omissionLines(
     manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)),
@@ -159,6 +161,14 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     notes: notes.length > 0 ? notes : undefined,
     warnings: warnings.length > 0 ? warnings : undefined,
   }
+}
+
+/** An operator waits for a restore, so it uses the whole machine. A verification may share it with the live server. */
+async function chooseLoadSize(job: RestoreJob<LogicalSourceConfig>): Promise<Pick<LoadJob, 'jobs' | 'indexMemory'>> {
+  const { jobs: requestedJobs } = job.options
+  if (!job.promote) return { jobs: requestedJobs ?? job.config.jobs }
+  const { sizes } = await readRecordedSettings(job)
+  return sizeInstanceLoad(await readMachine(), { requestedJobs, sourceKb: sizes['maintenance_work_mem'] })
 }
 
 /** Lists the work objects to leave out. A restore of selected tables keeps them if the user names a work table. */
@@ -222,14 +232,23 @@ async function setCustomParameters(connection: string, settings: ServerSettings)
 export function startScratchInstance(
   { dir, manifest, signal }: Pick<RestoreJob<unknown>, 'dir' | 'manifest' | 'signal'>,
   binDir: string,
+  jobs: number,
 ) {
   // With `wal_level=minimal`, PostgreSQL 19 refuses to create a subscription that has `retain_dead_tuples`.
   const { hasSubscriptions = true } = readRecordedSource(manifest).database
-  const settings = { ...SCRATCH_SETTINGS, ...(hasSubscriptions && { wal_level: 'replica' }) }
+  const settings = {
+    ...SCRATCH_SETTINGS,
+    max_connections: String(countConnections(jobs)),
+    ...(hasSubscriptions && { wal_level: 'replica' }),
+  }
   return startInstance({ dataDir: join(dir, 'data'), binDir, settings, signal })
 }
 
-async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir: string): Promise<ScratchSetup> {
+async function initScratchInstance(
+  job: RestoreJob<LogicalSourceConfig>,
+  binDir: string,
+  jobs: number,
+): Promise<ScratchSetup> {
   const { manifest, dir, signal } = job
   const { bootstrapRole, name } = readRecordedSource(manifest).database
   const dataDir = join(dir, 'data')
@@ -237,8 +256,13 @@ async function initScratchInstance(job: RestoreJob<LogicalSourceConfig>, binDir:
   // Use the source's bootstrap superuser, so that system objects have the same owner.
   const args = ['-U', bootstrapRole, '-A', 'trust', '-N', '-E', 'UTF8', '--locale=C', '--no-instructions']
   await initScratchCluster(dir, binDir, args, signal)
-  const setup = await configureScratchInstance(job, { dataDir, binDir, database: name, connections: CONNECTIONS })
-  await startScratchInstance(job, binDir)
+  const setup = await configureScratchInstance(job, {
+    dataDir,
+    binDir,
+    database: name,
+    connections: countConnections(jobs),
+  })
+  await startScratchInstance(job, binDir, jobs)
   return setup
 }
 

@@ -35,6 +35,7 @@ import { pauseJobs, runCopyScript } from './load/prepare-copy.ts'
 import { isLoss, type LoadProblem } from './load/load-problems.ts'
 import { describeMissingPasswords, loadDatabase, loadRoles } from './load/roles-and-database.ts'
 import { describeMissingRoleRights } from './load/missing-role-rights.ts'
+import { sizeServerLoad } from './load/size-load.ts'
 import { describeValuesAhead } from './load/transaction-ids.ts'
 import { handOver, replaceMissingPolicies } from './load/unprivileged-load.ts'
 import { requireComplete } from './require-complete.ts'
@@ -59,10 +60,15 @@ export const LIVE_PROPERTIES =
  */
 export async function prepareStaging(job: TargetJob) {
   const planned = await planStaging(job, await locateTarget(job))
-  return { ...planned, ownLoginReason: await findOwnLoginReason(job, planned.target, planned.rights, planned.plan) }
+  const size = await sizeServerLoad(planned.target.server, job.options.jobs)
+  return {
+    ...planned,
+    size,
+    ownLoginReason: await findOwnLoginReason(job, planned.target, planned.rights, planned.plan),
+  }
 }
 
-/** Like {@link prepareStaging}, without the choice of a login. */
+/** Like {@link prepareStaging}, without the choice of a login and of the number of jobs. */
 export async function planStaging(job: TargetJob, target: DatabaseTarget) {
   const rights = await readLoginRights(job.connection)
   await requireReplaceable(job, target, rights)
@@ -129,7 +135,13 @@ export async function stageDatabase(
 
   // The definitions are later compared with the table of contents that was loaded.
   const loadServer = await withoutLoginTriggers(server)
-  const load = await createLoadJob(job, prepared, settings.applyTo(loadServer))
+  const load: LoadJob = {
+    ...(await createLoadJob(job, prepared, settings.applyTo(loadServer))),
+    ...prepared.size,
+    matchedTables: [],
+    // Statistics contain values, which a script may have to mask first.
+    analyzedTables: job.options.server?.script === undefined ? [] : undefined,
+  }
   let contents: Buffer | undefined
   load.onContents = (stored) => {
     contents = stored
@@ -205,7 +217,7 @@ export async function stageDatabase(
   }
 }
 
-export type PreparedStaging = Awaited<ReturnType<typeof prepareStaging>>
+export type PreparedStaging = Omit<Awaited<ReturnType<typeof prepareStaging>>, 'size'>
 
 /**
  * Retried statements and materialized views need the search path. Other settings could break the load, so they are
@@ -354,6 +366,8 @@ async function compareWithBackup({ job, load, plan, problems, contents }: Loaded
     binDir: load.binDir,
     connection,
     loginConnection,
+    jobs: load.jobs,
+    matchedTables: load.matchedTables,
     depth: 'full',
   })
   const warnings = requireComplete(job, plan, problems, [...checks, ...probed])

@@ -38,6 +38,7 @@ import { listWorkEntries, omitWorkTables } from '../../postgres/backup/work-obje
 /** A restored database to compare with its manifest. */
 interface ContentCheck
   extends Pick<VerifyJob<LogicalSourceConfig>, 'config' | 'connection' | 'manifest' | 'depth' | 'artifacts'>,
+    Partial<Pick<LoadJob, 'jobs' | 'isIsolated' | 'matchedTables'>>,
     DriverContext {
   binDir: string
   /**
@@ -61,7 +62,8 @@ export async function verifyDatabase(job: VerifyJob<LogicalSourceConfig>): Promi
   const binDir = await findRestoreBinDir(job)
   const started = await checkServerStarts(job, binDir)
   if (!started.ok) return [started]
-  const check = { ...job, binDir, connection: job.instance.connection }
+  const { connection, matchedTables } = job.instance
+  const check = { ...job, binDir, connection, matchedTables, isIsolated: true }
   const [compared, amcheck] =
     job.depth === 'full'
       ? await compareWithAmcheck(check)
@@ -109,7 +111,7 @@ async function checkServerStarts(job: VerifyJob<LogicalSourceConfig>, binDir: st
   const describe = (encoding: string) => `accepts connections, encoding ${encoding}`
   return runCheck(job, 'engine', 'engine', describe(recorded ?? 'not recorded'), async () => {
     if (instance.kind === 'scratch' && !(await findRunningInstance(join(instance.dir, 'data'))))
-      await startScratchInstance(job, binDir)
+      await startScratchInstance(job, binDir, job.config.jobs)
     const encoding = await queryValue(instance.connection, 'show server_encoding')
     return describe(recorded === undefined ? 'not recorded' : encoding)
   })
@@ -179,9 +181,9 @@ async function compareCounts({ connection, signal, snapshot, onProgress }: Conte
  * Dumps the restored database in the same way as the source and compares the statistics, apart from the definitions.
  */
 async function compareDumps(check: ContentCheck, expected: DatabaseContent) {
-  const { manifest, signal } = check
+  const { manifest, signal, jobs = check.config.jobs } = check
   const source = readRecordedSource(manifest)
-  const options = { ...check, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
+  const options = { ...check, jobs, info: await readDatabaseInfo(check.connection), applicationName: 'holdfast verify' }
   const { content, entries } = await measureRestored(options, source, expected)
   const actual = omitUnlistedEmptyTables(expected, { ...content, schema: '' })
   const repairedTables = listRecordedExtensions(manifest).flatMap((extension) => extension.repairedTables ?? [])

@@ -3,15 +3,8 @@ import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { errors } from '../../core/errors.ts'
 import { type Artifact, type Manifest, type StoredObject, storedObjectSchema } from '../../core/records/schemas.ts'
 import type { StoreReader } from '../stores/store.ts'
-import {
-  COPY_FLAG,
-  type CopyEntry,
-  DIGEST_BYTES,
-  downloadIndex,
-  ENTRY_BYTES,
-  ITEM_FLAG,
-  parseCopyEntry,
-} from './index-builder.ts'
+import { DIGEST_BYTES } from './chunk-cutter.ts'
+import { COPY_FLAG, type CopyEntry, downloadIndex, ENTRY_BYTES, ITEM_FLAG, parseCopyEntry } from './index-builder.ts'
 import { INSTRUCTION_BYTES } from './instructions.ts'
 
 /**

@@ -3,11 +3,11 @@
  * already has is replaced by an instruction to copy it.
  */
 import { Blake3Hasher } from '@napi-rs/blake-hash'
-import { Hasher as GearHasher } from 'gearhash-jit'
 import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
 import { noteProgress } from '../../util/concurrency/watchdog.ts'
+import { type ChunkBatch, ChunkCutter, createDigest, DIGEST_BYTES } from './chunk-cutter.ts'
 import type { Attachment, BaseRange, ChunkIndex, ContentRange, IndexMatch } from './chunk-index.ts'
-import { chooseChunkBytes, createDigest, type IndexBuilder, type StreamEntries } from './index-builder.ts'
+import { chooseChunkBytes, type IndexBuilder, type StreamEntries } from './index-builder.ts'
 import { getOwnerPrefix, INSTRUCTION_BYTES } from './instructions.ts'
 import { type ChunkedPart, type ObjectUpload, type PendingInstruction, SegmentUploader } from './segment-uploader.ts'
 
@@ -38,26 +38,14 @@ const MAX_FOUND_ITEMS = 8192
  *
  * An item is a part of the stream, such as a file, that a later backup can reuse by its identity without reading it.
  */
-export class ChunkWriter {
-  /** The chunk size in bytes that callers of `cut` should aim for. */
-  readonly averageChunkBytes: number
-  /** The length of the stream so far, in bytes. */
-  position = 0
-
+export class ChunkWriter extends ChunkCutter {
   readonly #uploader: SegmentUploader
   readonly #base: ChunkIndex | undefined
   readonly #entries: StreamEntries | undefined
-  readonly #digests: Record<'chunk' | 'item', (input: Buffer | string) => Buffer> | undefined
-  readonly #gear: GearHasher
-  /** `append` ends a chunk at this size. */
-  readonly #maxChunkBytes: number
+  readonly #digestItem: ((identity: string) => Buffer) | undefined
   readonly #hasOnlyChunks: boolean
   #content: Blake3Hasher | undefined
 
-  // The block has the output so far, followed by the current chunk from `#chunkStart` to `#filled`.
-  #block: Buffer
-  #chunkStart = 0
-  #filled = 0
   #instructions: PendingInstruction[] = []
   /** The stream position and the number of index entries at the start of the block. */
   #flushed = { position: 0, entries: 0 }
@@ -75,53 +63,43 @@ export class ChunkWriter {
 
   constructor(options: ChunkedPart, upload: ObjectUpload, { chain, builder }: Deltas = {}) {
     const index = chain ?? builder
-    this.averageChunkBytes = Math.max(options.minChunkBytes ?? 0, index?.averageChunkBytes ?? chooseChunkBytes(0))
+    const averageChunkBytes = Math.max(options.minChunkBytes ?? 0, index?.averageChunkBytes ?? chooseChunkBytes(0))
+    super({ averageChunkBytes, secret: index?.secret })
     this.#uploader = new SegmentUploader(options, upload)
     this.#base = chain
     this.#entries = builder?.openStream()
     this.#hasOnlyChunks = options.hasOnlyChunks === true
-    this.#digests = index && {
-      chunk: createDigest(index.secret, 'chunk'),
-      item: createDigest(index.secret, `item ${options.role}`),
-    }
-    // The high bits of a gear hash depend on the last 64 bytes. The first half of an average chunk is not searched.
-    const bits = BigInt(Math.log2(this.averageChunkBytes) - 1)
-    this.#gear = new GearHasher(((1n << bits) - 1n) << (64n - bits))
-    this.#maxChunkBytes = Math.max(256 * 1024, 8 * this.averageChunkBytes)
+    this.#digestItem = index && createDigest(index.secret, `item ${options.role}`)
     this.#content = options.segmentBytes ? undefined : new Blake3Hasher()
-    this.#block = Buffer.allocUnsafeSlow(2 * this.#maxChunkBytes)
     this.#startInstruction()
   }
 
-  /** Appends bytes, and ends chunks at positions that depend on the content. */
-  write(bytes: Buffer): void {
+  override write(bytes: Buffer): void {
     this.#content?.update(bytes)
-    for (let at = 0; at < bytes.length; ) {
-      const skip = this.#digests ? this.averageChunkBytes / 2 - (this.#filled - this.#chunkStart) : bytes.length
-      // The hasher copies its input, so a small window is faster. A window never crosses the point where `#take` ends
-      // the chunk.
-      const room = this.#maxChunkBytes - (this.#filled - this.#chunkStart)
-      const window = bytes.subarray(at, at + (skip > 0 ? skip : Math.min(room, 8192)))
-      const match = skip > 0 ? -1 : this.#gear.nextMatch(window)
-      this.#take(match < 0 ? window : window.subarray(0, match))
-      at += match < 0 ? window.length : match
-      if (match >= 0) this.cut()
+    super.write(bytes)
+  }
+
+  override append(bytes: Buffer): void {
+    this.#content?.update(bytes)
+    super.append(bytes)
+  }
+
+  /** Appends the chunks that a `ChunkBatcher` with the same `settings` has cut. */
+  addChunks({ block, lengths, digests, endsSegment }: ChunkBatch): void {
+    this.cut()
+    const [bytes, allDigests] = [Buffer.from(block), Buffer.from(digests)]
+    let at = 0
+    for (const [index, length] of lengths.entries()) {
+      this.filled += bytes.copy(this.block, this.filled, at, at + length)
+      this.position += length
+      at += length
+      this.endChunk(this.settings.secret && allDigests.subarray(index * DIGEST_BYTES, (index + 1) * DIGEST_BYTES))
     }
+    this.#content?.update(bytes.subarray(0, at))
+    if (endsSegment) this.endSegment()
   }
 
-  /**
-   * Appends bytes to the current chunk. The chunk ends only with `cut` or `endItem`, or when it reaches 256 KiB or
-   * eight times the average.
-   */
-  append(bytes: Buffer): void {
-    this.#content?.update(bytes)
-    this.#take(bytes)
-  }
-
-  /** Ends the current chunk. */
-  cut(): void {
-    if (this.#filled === this.#chunkStart) return
-    const digest = this.#digests?.chunk(this.#block.subarray(this.#chunkStart, this.#filled))
+  protected endChunk(digest: Buffer | undefined): void {
     const match = digest && this.#base?.find(digest, this.#nextEntries)
     const [range] = (match && this.#base?.locate(match)) || []
     // A chunk is stored in one piece.
@@ -134,18 +112,15 @@ export class ChunkWriter {
       this.#insert(digest)
       return
     }
-    this.#filled = this.#chunkStart
+    this.filled = this.chunkStart
     this.#nextEntries[match.member] = match.entry + 1
     this.#copy(stored, this.#hasOnlyChunks ? 0 : range.object.number, range.offset)
   }
 
-  /**
-   * Ends the current chunk and segment, so that the bytes before and after this point can be downloaded separately. A
-   * delta backup keeps a small segment open, because it is cheap to download.
-   */
+  /** A delta backup keeps a small segment open, because it is cheap to download. */
   endSegment(): void {
     this.cut()
-    if (this.#base && this.#uploader.isSmall(this.#filled)) return
+    if (this.#base && this.#uploader.isSmall(this.filled)) return
     if (this.position > this.#flushed.position || (this.#entries?.count ?? 0) > this.#flushed.entries) this.#nextBlock()
     this.#uploader.close()
   }
@@ -155,7 +130,7 @@ export class ChunkWriter {
     // An identity has only one entry in a chain. With two, it would be unclear which of them a driver has compared with
     // the source.
     const isNew = identity !== undefined && this.#entries !== undefined && this.#findItem(identity) === undefined
-    const digest = isNew ? this.#digests?.item(identity) : undefined
+    const digest = isNew ? this.#digestItem?.(identity) : undefined
     // An item of one chunk needs only one index entry.
     if (digest && this.#itemStart === undefined) this.#insert(digest)
     else {
@@ -228,7 +203,7 @@ export class ChunkWriter {
   }
 
   #findItem(identity: string): IndexMatch | undefined {
-    return this.#digests && this.#base?.find(this.#digests.item(identity))
+    return this.#digestItem && this.#base?.find(this.#digestItem(identity))
   }
 
   /** @param origin - The number of the range's object, or 0 to leave it out of the index. */
@@ -243,28 +218,13 @@ export class ChunkWriter {
     }
   }
 
-  #take(bytes: Buffer): void {
-    for (let at = 0; at < bytes.length; ) {
-      const count = bytes.copy(
-        this.#block,
-        this.#filled,
-        at,
-        at + this.#maxChunkBytes - (this.#filled - this.#chunkStart),
-      )
-      at += count
-      this.#filled += count
-      this.position += count
-      if (this.#filled - this.#chunkStart === this.#maxChunkBytes) this.cut()
-    }
-  }
-
   /** Keeps the current chunk in the output. */
   #insert(digest: Buffer | undefined): void {
-    const length = this.#filled - this.#chunkStart
+    const length = this.filled - this.chunkStart
     if (digest) this.#entries?.addChunk(digest, length)
     const instruction = this.#instructions.at(-1)
     if (instruction) instruction.insertBytes += length
-    this.#chunkStart = this.#filled
+    this.chunkStart = this.filled
     this.#flushIfFull()
   }
 
@@ -302,25 +262,24 @@ export class ChunkWriter {
 
   #startInstruction(): PendingInstruction | undefined {
     if (!this.#base) return undefined
-    const instruction = { at: this.#filled, offset: 0, copyBytes: 0, insertBytes: 0 }
+    const instruction = { at: this.filled, offset: 0, copyBytes: 0, insertBytes: 0 }
     this.#instructions.push(instruction)
     this.#entries?.countInstruction()
-    this.#filled += INSTRUCTION_BYTES
-    this.#chunkStart = this.#filled
+    this.filled += INSTRUCTION_BYTES
+    this.chunkStart = this.filled
     return instruction
   }
 
   /** Keeps room in the block for a chunk of the maximum size. Call this method only between chunks. */
   #flushIfFull(): void {
-    this.#gear.resetHash()
-    if (this.#filled + INSTRUCTION_BYTES >= this.#maxChunkBytes) this.#nextBlock()
+    if (this.filled + INSTRUCTION_BYTES >= this.maxChunkBytes) this.#nextBlock()
   }
 
   #nextBlock(): void {
     this.#flush(false)
-    this.#block = this.#uploader.freeBlocks.pop() ?? Buffer.allocUnsafeSlow(this.#block.length)
-    this.#filled = 0
-    this.#chunkStart = 0
+    this.block = this.#uploader.freeBlocks.pop() ?? Buffer.allocUnsafeSlow(this.block.length)
+    this.filled = 0
+    this.chunkStart = 0
     this.#instructions = []
     this.#startInstruction()
   }
@@ -331,7 +290,7 @@ export class ChunkWriter {
     this.#flushed = { position: this.position, entries: this.#entries?.count ?? 0 }
     const counts = { plainBytes: this.position - before.position, entries: this.#flushed.entries - before.entries }
     this.#uploader.add(
-      { bytes: this.#block.subarray(0, this.#filled), instructions: this.#instructions, ...counts },
+      { bytes: this.block.subarray(0, this.filled), instructions: this.#instructions, ...counts },
       isLast,
     )
   }

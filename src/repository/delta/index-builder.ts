@@ -7,11 +7,11 @@
  * needs it or the index.
  */
 import { createCipheriv, createDecipheriv, randomBytes } from 'node:crypto'
-import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records/schemas.ts'
 import type { StoreReader } from '../stores/store.ts'
 import { readImmutableObject } from '../stream/object-cache.ts'
+import { DIGEST_BYTES, deriveKey } from './chunk-cutter.ts'
 
 /**
  * The entries of an object describe its content in order. Each has 12 bytes and a little-endian 32-bit value:
@@ -21,7 +21,6 @@ import { readImmutableObject } from '../stream/object-cache.ts'
  * - An item: its digest, and `ITEM_FLAG` plus the number of preceding entries that form it.
  * - Bytes that a delta copies: the fields of a `CopyEntry`, and `COPY_FLAG` plus their length.
  */
-export const DIGEST_BYTES = 12
 export const ENTRY_BYTES = 16
 export const ITEM_FLAG = 2 ** 31
 export const COPY_FLAG = 2 ** 30
@@ -67,21 +66,6 @@ const MAX_CHAIN_ENTRIES = 1.25 * MAX_ENTRIES
  */
 export const chooseChunkBytes = (sourceBytes: number): number =>
   2 ** Math.min(19, Math.max(13, Math.ceil(Math.log2(Math.max(1, sourceBytes))) - 19))
-
-const deriveKey = (secret: Buffer, purpose: string): Buffer =>
-  Blake3Hasher.deriveKey(`holdfast/v1 chunk index ${purpose}`, secret)
-
-/** Creates a keyed hash function. Its result is overwritten by the next call. */
-export function createDigest(secret: Buffer, purpose: string): (input: Buffer | string) => Buffer {
-  const hasher = Blake3Hasher.newKeyed(deriveKey(secret, purpose))
-  const digest = Buffer.alloc(DIGEST_BYTES)
-  return (input) => {
-    hasher.reset()
-    // A hex string is cheaper than a native buffer, which needs a finalizer.
-    digest.write(hasher.update(input).digest('hex'), 'hex')
-    return digest
-  }
-}
 
 /** The entries of one stream, and the number of them in each of its objects. */
 export class StreamEntries {

@@ -9,6 +9,7 @@ import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors } from '../../core/errors.ts'
 import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
 import { ByteReader } from '../../util/process/byte-reader.ts'
+import { type OpenedStream, READ_AHEAD_BYTES, readAhead } from '../stream/read-ahead.ts'
 
 export interface Instruction {
   /** The position of the copied object in the artifact's `bases`. */
@@ -52,28 +53,50 @@ export const getOwnerPrefix = ({ key }: StoredObject): string => key.slice(0, ke
  */
 type ObjectReader = (object: StoredObject) => Promise<AsyncIterable<Buffer>>
 
-/** Reads ranges of one object at a time, and starts again if a range lies before the previous one. */
-function createRangeReader(readObject: ObjectReader) {
+/**
+ * Reads ranges of one object at a time, and starts again if a range lies before the previous one.
+ *
+ * @param expected - The objects that will probably be read, in order.
+ */
+function createRangeReader(readObject: ObjectReader, expected: readonly StoredObject[] = []) {
   let open: { key: string; chunks: AsyncIterator<Buffer>; reader: ByteReader } | undefined
+  let ahead: { key: string; chunks: OpenedStream } | undefined
+  const openObject = async (object: StoredObject) => {
+    const opened = ahead
+    ahead = undefined
+    if (opened?.key === object.key) return opened.chunks
+    await opened?.chunks.return()
+    return (await readObject(object))[Symbol.asyncIterator]()
+  }
   const rangeReader = {
-    async *read(object: StoredObject, offset: number, length: number): AsyncGenerator<Buffer> {
+    /** @param wantedBytes - The length of the content that the caller needs from here on, in this and other objects. */
+    async *read(object: StoredObject, offset: number, length: number, wantedBytes = length): AsyncGenerator<Buffer> {
       if (open?.key !== object.key || open.reader.position > offset) {
         await rangeReader.finish()
-        const chunks = (await readObject(object))[Symbol.asyncIterator]()
+        const chunks = await openObject(object)
         const truncated = () =>
           errors.integrity(`${object.key} is shorter than its manifest says`, { object: object.key })
         open = { key: object.key, chunks, reader: new ByteReader({ [Symbol.asyncIterator]: () => chunks }, truncated) }
       }
       const { reader } = open
       while (reader.position < offset) await reader.takeAtMost(offset - reader.position)
-      while (reader.position < offset + length) yield await reader.takeAtMost(offset + length - reader.position)
+
+      // A small object has the changes of one delta, and may stay open until the end.
+      const { plainBytes = 0 } = object
+      const isFollowed = plainBytes > READ_AHEAD_BYTES && offset + wantedBytes > plainBytes + READ_AHEAD_BYTES
+      while (reader.position < offset + length) {
+        const isDue = isFollowed && !ahead && plainBytes - reader.position < READ_AHEAD_BYTES
+        const following = isDue && expected[expected.indexOf(object) + 1]
+        if (following) ahead = { key: following.key, chunks: readAhead(readObject(following)) }
+        yield await reader.takeAtMost(offset + length - reader.position)
+      }
     },
     /** Reads the current object to its end, because its digest is checked there. */
     async finish(): Promise<void> {
       while (open && !(await open.chunks.next()).done);
       open = undefined
     },
-    close: async (): Promise<unknown> => open?.chunks.return?.(),
+    close: (): Promise<unknown> => Promise.all([open?.chunks.return?.(), ahead?.chunks.return()]),
   }
   return rangeReader
 }
@@ -92,10 +115,12 @@ export async function* readContent(
 ): AsyncGenerator<Buffer> {
   const own = createRangeReader(readObject)
   const readers = new Map<string, typeof own>()
+  const basesByOwner = Map.groupBy(artifact.bases ?? [], getOwnerPrefix)
   const getReader = (object: StoredObject) => {
     if (object === artifact) return own
-    const reader = readers.get(getOwnerPrefix(object)) ?? createRangeReader(readObject)
-    readers.set(getOwnerPrefix(object), reader)
+    const owner = getOwnerPrefix(object)
+    const reader = readers.get(owner) ?? createRangeReader(readObject, basesByOwner.get(owner))
+    readers.set(owner, reader)
     return reader
   }
   const { key, plainBytes = 0, contentBlake3 } = artifact
@@ -116,6 +141,7 @@ export async function* readContent(
         object,
         offset + from - start,
         Math.min(range.end, position) - from,
+        range.end - from,
       )) {
         hasher?.update(chunk)
         yield chunk

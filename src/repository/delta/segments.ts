@@ -2,6 +2,7 @@
 import { errors } from '../../core/errors.ts'
 import type { Artifact } from '../../core/records/schemas.ts'
 import type { ArtifactSource } from '../stream/artifact-source.ts'
+import { type OpenedStream, READ_AHEAD_BYTES, readAhead } from '../stream/read-ahead.ts'
 import type { ByteRange } from './instructions.ts'
 
 /** Yields the whole stream. */
@@ -21,6 +22,29 @@ export async function* readRanges(
   segments: readonly Artifact[],
   ranges: readonly ByteRange[],
 ): AsyncGenerator<Buffer> {
+  const parts = splitRanges(segments, ranges)
+  let ahead: OpenedStream | undefined
+  try {
+    for (const [index, { segment, inside }] of parts.entries()) {
+      const following = parts[index + 1]
+      const chunks: AsyncIterable<Buffer> = ahead ?? (await source.read(segment, inside))
+      ahead = undefined
+      let remaining = inside.reduce((sum, { start, end }) => sum + end - start, 0)
+      for await (const chunk of chunks) {
+        remaining -= chunk.length
+        if (following && remaining < READ_AHEAD_BYTES)
+          ahead ??= readAhead(source.read(following.segment, following.inside))
+        yield chunk
+      }
+    }
+  } finally {
+    await ahead?.return()
+  }
+}
+
+/** Returns the segments that overlap the ranges, each with its own part of them. */
+function splitRanges(segments: readonly Artifact[], ranges: readonly ByteRange[]) {
+  const parts: { segment: Artifact; inside: ByteRange[] }[] = []
   let start = 0
   let next = 0
   for (const segment of segments) {
@@ -31,9 +55,10 @@ export async function* readRanges(
       if (clipped.end > clipped.start) inside.push(clipped)
       if (range.end > end) break
     }
-    if (inside.length > 0) yield* await source.read(segment, inside)
+    if (inside.length > 0) parts.push({ segment, inside })
     start = end
   }
   const object = segments.at(-1)?.key ?? 'the stream'
   if ((ranges.at(-1)?.end ?? 0) > start) throw errors.integrity(`${object} ends before the requested data`, { object })
+  return parts
 }

@@ -8,7 +8,7 @@ import type { Artifact } from '../../core/records/schemas.ts'
 import { digestOfFile } from '../../util/filesystem/digest.ts'
 import { runAllOrStop } from '../../util/concurrency/parallel.ts'
 import type { Deltas } from './chunk-writer.ts'
-import { createDigest } from './index-builder.ts'
+import { createDigest } from './chunk-cutter.ts'
 import { isCompressible, SAMPLE_BYTES } from './segment-uploader.ts'
 
 export interface ImmutableFile extends Pick<Artifact, 'part' | 'role' | 'required'> {

@@ -204,10 +204,10 @@ function resumeOnFailure(
     }
   }
 
+  // With a larger buffer, chunks wait for so long that only a full garbage collection frees them.
   const stream = Readable.from(guardEach(guard, operation, bytes), {
     objectMode: false,
     signal,
-    highWaterMark: 1024 * 1024,
   })
   // Without this, a consumer that stops reading would wait for a stalled connection.
   stream.once('close', () => current.destroy())

@@ -281,10 +281,10 @@ export function encodeCrc32(value: number): string {
 export const computeCrc32 = (bytes: Buffer): string => encodeCrc32(crc32(bytes))
 
 /** Consumes a stream and returns its size in bytes and its CRC32. */
-export async function measureStream(stream: Readable): Promise<{ size: number; crc32: string }> {
+export async function measureStream(stream: AsyncIterable<Buffer>): Promise<{ size: number; crc32: string }> {
   let size = 0
   let value = 0
-  for await (const chunk of stream as AsyncIterable<Buffer>) {
+  for await (const chunk of stream) {
     size += chunk.length
     value = crc32(chunk, value)
   }

@@ -7,6 +7,7 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import type { StoredObject } from '../../core/records/schemas.ts'
+import { reclaimBuffers } from '../../util/process/reclaim-buffers.ts'
 import type { StoreReader } from '../stores/store.ts'
 
 export interface DownloadOptions {
@@ -61,6 +62,7 @@ export function downloadArtifact(
     for await (const chunk of readWithResume(store, artifact, options)) {
       hasher.update(chunk)
       size += chunk.length
+      reclaimBuffers(chunk.length)
       options.onBytes?.(chunk.length)
       if (withheld) yield withheld
       withheld = chunk

@@ -120,12 +120,12 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
     async finish(whole: { size: number; crc32: string }) {
       if (!upload) {
         await putSinglePart(store, key, buffer?.subarray(0, filled) ?? Buffer.alloc(0), options)
-        if (buffer?.length === FIRST_PART_BYTES) spareBuffers.push(new WeakRef(buffer))
+        if (buffer?.length === FIRST_PART_BYTES) keepSpareBuffer(buffer)
         return
       }
       await flush()
       await Promise.all(inFlight)
-      freeBuffers.splice(0).forEach(releaseMemory)
+      freeBuffers.splice(0).forEach(keepSpareBuffer)
       if (failure) throw failure
       signal.throwIfAborted()
       await upload.complete(whole)
@@ -140,15 +140,21 @@ function createPartUploader(store: Store, key: string, options: UploadOptions) {
 }
 
 /**
- * Buffers of completed single-part uploads. A backup with many such objects would otherwise allocate as much memory as
- * it uploads.
+ * Buffers of completed uploads. A backup with many objects would otherwise allocate as much memory as it uploads, and
+ * each allocation of this size can start a full garbage collection.
  */
-const spareBuffers: WeakRef<Buffer>[] = []
+const spareBuffers: Buffer[] = []
+const MAX_SPARE_BUFFERS = 4
+const SPARE_BUFFER_MS = 5_000
+let spareTimer: NodeJS.Timeout | undefined
 
-function takeSpareBuffer(bytes: number): Buffer | undefined {
-  let spare: Buffer | undefined
-  while (bytes === FIRST_PART_BYTES && !spare && spareBuffers.length > 0) spare = spareBuffers.pop()?.deref()
-  return spare
+const takeSpareBuffer = (bytes: number) => (bytes === FIRST_PART_BYTES ? spareBuffers.pop() : undefined)
+
+function keepSpareBuffer(buffer: Buffer): void {
+  if (buffer.length === FIRST_PART_BYTES && spareBuffers.length < MAX_SPARE_BUFFERS) spareBuffers.push(buffer)
+  else releaseMemory(buffer)
+  clearTimeout(spareTimer)
+  spareTimer = setTimeout(() => spareBuffers.splice(0).forEach(releaseMemory), SPARE_BUFFER_MS).unref()
 }
 
 /**

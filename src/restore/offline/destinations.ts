@@ -48,7 +48,7 @@ const nameScratchDir = (): string => join(tmpdir(), `holdfast-offline-${randomUU
 
 /** A database on a PostgreSQL server, and the options of its restore. */
 export interface ServerRequest
-  extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable' | 'acceptDifferences'> {
+  extends Pick<DriverRestoreOptions, 'roles' | 'createRoles' | 'skipUnrestorable' | 'acceptDifferences' | 'jobs'> {
   source: string
   /** A libpq connection string to any database of the server, with its password. */
   connection: string

@@ -176,8 +176,9 @@ async function resolveDatabase(
     createRoles,
     skipUnrestorable,
     acceptDifferences,
+    jobs,
   } = request
-  const shared = { source, confirm, onLimit, roles, createRoles, skipUnrestorable, acceptDifferences }
+  const shared = { source, confirm, onLimit, roles, createRoles, skipUnrestorable, acceptDifferences, jobs }
 
   // The source's own database is reached with the login for restores.
   if (inPlace)

@@ -18,6 +18,8 @@ export interface SemaphoreTaskOptions {
   priority?: number
   /** Called with the names of the running tasks when this task starts to wait, and again as tasks arrive or finish. */
   onWait?(behind: string[]): void
+  /** True if the running tasks belong to the same attempt. The wait must then not hide that they have stalled. */
+  isSameAttempt?: boolean
 }
 
 const URGENT_PRIORITY = 1
@@ -67,7 +69,7 @@ export function createSemaphore(limit: number, urgentSlots = 0): Semaphore {
   return {
     async run(body, options = {}) {
       options.signal?.throwIfAborted()
-      const task = await allowSilence(acquire(options))
+      const task = await (options.isSameAttempt ? acquire(options) : allowSilence(acquire(options)))
       try {
         return await unlessAbandoned(body())
       } finally {
@@ -76,4 +78,13 @@ export function createSemaphore(limit: number, urgentSlots = 0): Semaphore {
       }
     },
   }
+}
+
+/** Runs a task once a slot is free. Of the waiting tasks, the one with the lowest `priority` starts first. */
+export type JobPool = <T>(task: () => Promise<T>, priority?: number) => Promise<T>
+
+/** Limits the concurrent tasks of one attempt. Once `signal` is aborted, waiting and new tasks are rejected. */
+export function createJobPool(limit: number, signal: AbortSignal): JobPool {
+  const slots = createSemaphore(limit)
+  return (task, priority = 0) => slots.run(task, { signal, priority, isSameAttempt: true })
 }

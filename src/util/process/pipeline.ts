@@ -18,6 +18,7 @@ import {
   processFailedError,
   waitAtMost,
 } from './output.ts'
+import { reclaimBuffers } from './reclaim-buffers.ts'
 
 interface ChainOptions {
   /**
@@ -288,7 +289,9 @@ async function pipeOutput({ stages, stdout, commandLine }: SupervisedChain): Pro
   const from = stages.at(-1)?.child.stdout
   if (!from) return
   try {
-    await pipeline(from, stdout, { end: false })
+    const piped = pipeline(from, stdout, { end: false })
+    from.on('data', (chunk: Buffer) => reclaimBuffers(chunk.length))
+    await piped
   } catch (error) {
     throw errors.processFailed(`Cannot read the output of ${commandLine}: ${messageOf(error)}`, {
       object: commandLine,

@@ -1,16 +1,14 @@
 /** Reads gigabytes of a program's output with little CPU time and no garbage. */
 import { randomUUID } from 'node:crypto'
 import { closeSync, constants, openSync, unlinkSync } from 'node:fs'
-import { Socket, type SocketConstructorOpts } from 'node:net'
 import { join } from 'node:path'
 import type { Command } from './command.ts'
 import { type Chain, startChain } from './pipeline.ts'
+import { readPipe } from './read-pipe.ts'
 import { run } from './run.ts'
 
-/** The capacity of a pipe on Linux. */
-const PIPE_BYTES = 64 * 1024
-
-interface ProgramOutput {
+/** The output of a running program. */
+export interface ProgramOutput {
   /**
    * Yields the output, and throws at its end if the program failed. Each chunk is overwritten when the next one is
    * requested.
@@ -18,6 +16,8 @@ interface ProgramOutput {
   chunks: AsyncGenerator<Buffer>
   /** The running program. Its `stdout` carries no data. */
   chain: Chain
+  /** Returns a file descriptor for the output that `chunks` has not yielded, for `readPipe` in another thread. */
+  detach(): number
 }
 
 /**
@@ -33,35 +33,18 @@ export async function withProgramOutput<T>(
 ): Promise<T> {
   const path = join(folder, randomUUID())
   await run({ program: 'mkfifo', args: ['-m', '600', path] }, { signal })
-  let next = Promise.withResolvers<number>()
-  const buffer = Buffer.allocUnsafeSlow(PIPE_BYTES)
-  const callback = (length: number): boolean => {
-    next.resolve(length)
-    return false
-  }
-  const options = {
-    fd: openSync(path, constants.O_RDONLY | constants.O_NONBLOCK),
-    writable: false,
-    onread: { buffer, callback },
-  }
-  const socket = new Socket(options as SocketConstructorOpts).pause()
-  socket.on('close', () => next.resolve(0))
-  // A read error closes the socket, and is thrown from `socket.errored`.
-  socket.on('error', () => {})
-
+  const openReader = () => openSync(path, constants.O_RDONLY | constants.O_NONBLOCK)
+  const pipe = readPipe(openReader())
   async function* read(chain: Chain): AsyncGenerator<Buffer> {
-    while (!socket.destroyed) {
-      next = Promise.withResolvers()
-      socket.resume()
-      const length = await next.promise
-      if (length > 0) yield buffer.subarray(0, length)
-    }
-    if (socket.errored) throw socket.errored
+    yield* pipe.chunks
     await chain.done
   }
 
+  const spare: number[] = []
   let chain: Chain | undefined
   try {
+    // A reader that opens the pipe after its writer has exited is not told of the end.
+    spare.push(openReader())
     const stdoutFd = openSync(path, 'w')
     try {
       unlinkSync(path)
@@ -69,9 +52,10 @@ export async function withProgramOutput<T>(
     } finally {
       closeSync(stdoutFd)
     }
-    return await use({ chunks: read(chain), chain })
+    return await use({ chunks: read(chain), chain, detach: () => spare.pop() as number })
   } finally {
-    socket.destroy()
+    pipe.close()
+    for (const fd of spare) closeSync(fd)
     await chain?.stop()
   }
 }

@@ -124,6 +124,13 @@ describe('a parallel dump', () => {
     expect([countStreams(manifest), countRows(manifest)]).toEqual([2, [1, 3000, 4000]])
   })
 
+  it('can have more than four processes', async () => {
+    const tables = [...'abcde'].map((name) => `create table ${name} as select generate_series(1, 5000)`)
+    await createDatabase('five', tables.join(';'))
+    const driver = parallelDriver({ jobs: 5 }, cluster.connection('five'))
+    expect(countStreams(await takePoint(driver, repository, nextRequest()))).toBe(5)
+  })
+
   it('stores little as a delta of a backup that one pg_dump took', async () => {
     const base = await takePoint(parallelDriver({ jobs: 1 }), repository, nextRequest())
     const delta = await takePoint(parallelDriver(), repository, { ...nextRequest(), base })

@@ -69,6 +69,8 @@ export interface ArchiveVisitor {
 export interface ArchiveReader {
   /** The header and the table of contents, with unsupported column options removed. */
   contents: Buffer
+  /** The rest of the input chunk in which the table of contents has ended. */
+  unread: Buffer
   entries: readonly TocEntry[]
   /**
    * Parses the rest of the archive, and yields each input chunk after the visitor has received it. Call it only once.
@@ -103,6 +105,7 @@ export async function openArchive(input: AsyncIterator<Buffer> | Iterator<Buffer
   let bytes = contents.length
   return {
     contents,
+    unread: rest,
     entries: toc.entries,
     async *read(visitor) {
       const parser = createBlockParser(digests, visitor)

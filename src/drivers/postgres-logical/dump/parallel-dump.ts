@@ -6,14 +6,13 @@
  * contents, so the result is a single archive.
  */
 import { errors } from '../../../core/errors.ts'
-import type { Artifact } from '../../../core/records/schemas.ts'
 import type { Client } from '../../../postgres/connection/client.ts'
 import { addDataEntries, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { addRowDigests } from '../../../postgres/verify/row-digest.ts'
 import { listRelations } from '../../../postgres/backup/table-selection.ts'
 import type { Command } from '../../../util/process/command.ts'
 import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
-import { getSplitSizes } from '../config.ts'
+import type { ProgramOutput } from '../../../util/process/read-output.ts'
 import type { ArchiveReader, DumpStats } from './measure-archive.ts'
 import type { PagePlan } from '../pages/plan-pages.ts'
 import {
@@ -23,11 +22,12 @@ import {
   listTableOids,
   rowsCommand,
   type RunningDump,
+  selectStoreOptions,
   startArchiveDump,
 } from './pg-dump.ts'
 import { countAllowedReaders, MIN_PARALLEL_BYTES } from './parallel-limits.ts'
 import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
-import { storeArchive } from './store-archive.ts'
+import { type StoredArchive, storeArchive } from './store-archive.ts'
 import { withoutLockQueue } from './table-locks.ts'
 
 /** The tables whose rows one additional pg_dump reads. */
@@ -97,18 +97,11 @@ export function startParallelDump(
   const toPatterns = (tables: TableGroup) => tables.map(({ pattern }) => pattern)
   const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns([...groups.flat(), ...skipped])]
   const start = (buildCommand: () => Promise<Command>, number: number, after?: Promise<unknown>) => {
-    const store = async (archive: ArchiveReader): Promise<Artifact[]> => {
+    const store = async (archive: ArchiveReader, output: ProgramOutput): Promise<StoredArchive> => {
       const { contents, ids } = await merged
       const stream = { number, mapId: (id: number) => ids[number]?.get(id) ?? id }
-      return storeArchive(
-        { ...archive, contents },
-        {
-          sink: job.sink,
-          sizes: getSplitSizes(job.config),
-          stream,
-          recorder: recorder?.forArchive(archive, stream.mapId),
-        },
-      )
+      const own = { contents, stream, recorder: recorder?.forArchive(archive, stream.mapId) }
+      return storeArchive(archive, { ...selectStoreOptions(job, output), ...own })
     }
     return startArchiveDump({ ...job, signal }, buildCommand, store, after)
   }

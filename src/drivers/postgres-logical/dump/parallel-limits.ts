@@ -3,8 +3,6 @@ import { type Client, queryValue } from '../../../postgres/connection/client.ts'
 
 /** A smaller table does not repay the start of a process, which reads the catalogs again. */
 export const MIN_PARALLEL_BYTES = 32 * 1024 ** 2
-/** One thread of the worker parses the output of all processes, and each has its own upload buffers. */
-const MAX_PROCESSES = 4
 /**
  * A backup starts one additional process per this many free connection slots, so that it never takes the application's
  * last slots.
@@ -25,5 +23,5 @@ export const countFreeSlots = (client: Client): Promise<number> => queryValue<nu
 /** Returns the number of sessions that may read tables, from 1 to `jobs`. */
 export async function countAllowedReaders(client: Client, jobs: number): Promise<number> {
   const additional = Math.floor((await countFreeSlots(client)) / FREE_SLOTS_PER_PROCESS)
-  return Math.min(jobs, MAX_PROCESSES, 1 + Math.max(0, additional))
+  return Math.min(jobs, 1 + Math.max(0, additional))
 }

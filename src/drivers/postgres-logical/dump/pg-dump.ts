@@ -12,12 +12,13 @@ import { type DumpSelection, selectionArguments } from '../../../postgres/backup
 import { programEnvironment, psqlSession } from '../../../postgres/connection/session-settings.ts'
 import type { Command } from '../../../util/process/command.ts'
 import { startChain } from '../../../util/process/pipeline.ts'
-import { withProgramOutput } from '../../../util/process/read-output.ts'
+import { type ProgramOutput, withProgramOutput } from '../../../util/process/read-output.ts'
 import type { BackupJob, Job } from '../../../driver-kit/job.ts'
 import { getSplitSizes, type LogicalSourceConfig } from '../config.ts'
 import type { DatabaseInfo } from '../database-info.ts'
-import { type ArchiveReader, type DumpStats, openArchive } from './measure-archive.ts'
-import { type ArchiveRecorder, storeArchive } from './store-archive.ts'
+import { type ArchiveReader, openArchive } from './measure-archive.ts'
+import { MIN_PARALLEL_BYTES } from './parallel-limits.ts'
+import { type ArchiveRecorder, type StoredArchive, storeArchive } from './store-archive.ts'
 
 /** The settings that all dumps of one snapshot share. */
 export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' | 'connection'> {
@@ -49,7 +50,7 @@ export interface RunningDump {
    * otherwise aborts it.
    */
   release(shouldStore: boolean): Promise<void>
-  finished: Promise<{ artifacts: Artifact[]; stats: DumpStats }>
+  finished: Promise<StoredArchive>
 }
 
 /** Describes an SQL script with the rows of some tables, and the artifact that stores it. */
@@ -61,13 +62,19 @@ export interface DumpPart {
   tables: string[]
 }
 
+/** Returns the options that all archives of a backup share. A small database does not repay the start of a thread. */
+export function selectStoreOptions({ sink, config, info }: DumpJob, output: ProgramOutput) {
+  const isLarge = info.bytes >= 2 * (config.minParallelBytes ?? MIN_PARALLEL_BYTES)
+  return { sink, sizes: getSplitSizes(config), output: isLarge ? output : undefined }
+}
+
 /** Starts one pg_dump for the whole selection of the backup. */
 export const startDump = (job: DumpJob, pages?: { forArchive(archive: ArchiveReader): ArchiveRecorder }): RunningDump =>
   startArchiveDump(
     job,
     () => archiveCommand(job),
-    (archive) =>
-      storeArchive(archive, { sink: job.sink, sizes: getSplitSizes(job.config), recorder: pages?.forArchive(archive) }),
+    (archive, output) =>
+      storeArchive(archive, { ...selectStoreOptions(job, output), recorder: pages?.forArchive(archive) }),
   )
 
 /** Starts a dump of the rows of some tables, which is stored as an SQL script. */
@@ -81,7 +88,7 @@ export function startScriptDump(job: DumpJob, { tables, ...part }: DumpPart): Ru
     const toScript = startChain([{ program: 'cat', args: [] }, restore], { signal, stdin })
     const artifact = await sink.storeChunked({ ...part, stream: toScript.stdout }).finally(() => toScript.stop())
     reportWarnings(job, toScript.ended()[1]?.stderr ?? '')
-    return [artifact]
+    return { artifacts: [artifact], stats: archive.measure() }
   })
 }
 
@@ -104,23 +111,24 @@ interface ArchiveDump extends RunningDump {
 export function startArchiveDump(
   job: DumpJob,
   buildCommand: () => Promise<Command>,
-  store: (archive: ArchiveReader) => Promise<Artifact[]>,
+  store: (archive: ArchiveReader, output: ProgramOutput) => Promise<StoredArchive>,
   after: Promise<unknown> = Promise.resolve(),
 ): ArchiveDump {
   const { released, release } = createRelease()
   const opened = Promise.withResolvers<ArchiveReader>()
   opened.promise.catch(() => {})
   const run = (dump: Command) =>
-    withProgramOutput(dump, job, async ({ chunks, chain }) => {
+    withProgramOutput(dump, job, async (output) => {
+      const { chunks, chain } = output
       const archive = await openArchive(chunks)
       opened.resolve(archive)
       await released
-      const artifacts = await store(archive).catch((error: unknown) => {
+      const stored = await store(archive, output).catch((error: unknown) => {
         // If pg_dump failed, its error is the cause of the errors of the programs that read its output.
         throw chain.stdout.errored ?? error
       })
       reportWarnings(job, chain.ended()[0]?.stderr ?? '')
-      return { artifacts, stats: archive.measure() }
+      return stored
     })
   const finished = after.then(buildCommand).then(run)
   finished.catch(opened.reject)
@@ -248,19 +256,28 @@ export const DUMP_TEXT_SETTINGS = {
 }
 
 /**
- * Builds a psql command that prints the rows of a table in pg_dump's text format. `columns` overrides the column order.
+ * Builds a psql command that prints rows in pg_dump's text format.
+ *
+ * @param table - The SQL name of a table, or a query in parentheses.
+ * @param columns - Overrides the column order of a table.
  */
 export async function copyRowsCommand(
   table: string,
   columns: string | undefined,
   options: PgDumpOptions,
+  plannerSettings: Record<string, string> = {},
 ): Promise<Command> {
   const { binDir, info } = options
   const connection = await prepareConnection(options.connection)
-  const settings = { ...DUMP_TEXT_SETTINGS, role: 'none' }
+  const settings = { ...DUMP_TEXT_SETTINGS, ...plannerSettings, role: 'none' }
   const copy = `copy ${table} ${columns ? `(${columns})` : ''} to stdout (encoding '${info.encoding}')`
   const { env, args } = psqlSession(connection, { ...settings, ...mergeDumpSettings(Object.keys(info.extensions)) })
-  return { program: join(binDir, 'psql'), args: ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', ...args, '-c', copy], env }
+  return {
+    program: join(binDir, 'psql'),
+    args: ['-X', '-q', '-w', '-v', 'ON_ERROR_STOP=1', ...args, '-c', copy],
+    env,
+    hasBulkOutput: true,
+  }
 }
 
 const MAX_WARNINGS = 20

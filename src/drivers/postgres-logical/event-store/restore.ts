@@ -34,7 +34,7 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
   const sequence = stopAt ? requireTargetSequence(stopAt) : job.options.sequence
   if (sequence !== undefined) requireRewindable(config.events, manifest, sequence)
   // The option `tables` is dropped, because an event store is always restored with all its rows.
-  const restored = await restoreDatabase({ ...job, options: {} })
+  const restored = await restoreDatabase({ ...job, options: { jobs: job.options.jobs } })
   if (sequence === undefined) return restored
   job.onProgress({ phase: 'rewind' })
   const warnings = [

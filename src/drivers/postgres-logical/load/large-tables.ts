@@ -2,7 +2,6 @@
  * Loads the large tables of a dump while they download. Their rows go from the repository to COPY, without a local
  * file.
  */
-import { Readable } from 'node:stream'
 import { pipeline } from 'node:stream/promises'
 import { from as copyFrom } from 'pg-copy-streams'
 import { errors, HoldfastError } from '../../../core/errors.ts'
@@ -14,7 +13,9 @@ import {
   parseCopyTarget,
   type TocEntry,
 } from '../../../postgres/backup/dump-toc.ts'
-import { forEachConcurrently, runAllOrStop } from '../../../util/concurrency/parallel.ts'
+import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
+import { createJobPool, type JobPool } from '../../../util/concurrency/semaphore.ts'
+import { reclaimBuffers } from '../../../util/process/reclaim-buffers.ts'
 import { readRanges } from '../../../repository/delta/segments.ts'
 import { getSplitSizes } from '../config.ts'
 import { findSplitArchive } from '../dump/split-archive.ts'
@@ -28,9 +29,19 @@ interface LargeTable {
   read(): AsyncIterable<Buffer>
 }
 
-interface LoadSetup {
+/** Shares the jobs of a load between its tables and the work that follows each. */
+export interface LoadScheduler {
+  run: JobPool
+  /** Receives a loaded table and the size of its COPY text. Returns the further entries that it has restored. */
+  finish?(data: TocEntry, bytes: number): Promise<TocEntry[]>
+  /** Cancels the waiting tasks, and the work of `finish`. */
+  stop?(): void
+}
+
+export interface LoadSetup {
   encodingSql: string
-  hasKeys: boolean
+  hasKeys?: boolean
+  scheduler?: LoadScheduler
 }
 
 /** Returns the large tables among the entries of a pg_dump archive, largest first. */
@@ -53,7 +64,7 @@ function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: re
  *
  * @param setup - `encodingSql` is the archive's statement that sets the client encoding. `hasKeys` must be true if
  *   foreign keys exist already. They are then not checked, which needs a superuser.
- * @returns The entries that were loaded. The other tables are still empty, and a later pg_restore run retries them and
+ * @returns The entries that were restored. The other tables are still empty, and a later pg_restore run retries them and
  *   reports the reason.
  * @throws INTEGRITY or a store error if a download fails.
  */
@@ -63,17 +74,26 @@ export async function loadLargeTables(
   setup: LoadSetup,
 ): Promise<Set<TocEntry>> {
   const tables = selectLargeTables(load, entries)
-  const loaded = new Set<TocEntry>()
-  const loadWith = (sessions: number) => async (table: LargeTable) =>
-    (await loadTable(load, table, sessions, setup)) && loaded.add(table.entry)
+  const failed = new AbortController()
+  const signal = AbortSignal.any([load.signal, failed.signal])
+  const { scheduler = { run: createJobPool(load.jobs, signal) } } = setup
+  const loadWith = (table: LargeTable, sessions: number) => loadTable({ ...load, signal }, table, sessions, setup)
+
   // A table with much more than one job's share of the data is spread over all sessions, which would otherwise be idle.
   const share = tables.reduce((sum, { bytes }) => sum + bytes, 0) / load.jobs
-  const { spread = [], single = [] } = Object.groupBy(tables, ({ bytes }) =>
-    bytes > Math.max(getSplitSizes(load.config).object, 1.25 * share) ? 'spread' : 'single',
-  )
-  for (const table of spread) await loadWith(load.jobs)(table)
-  await forEachConcurrently(Readable.from(single), load.jobs, loadWith(1))
-  return loaded
+  const spread = new Map<LargeTable, boolean>()
+  for (const table of tables.filter(({ bytes }) => bytes > Math.max(getSplitSizes(load.config).object, 1.25 * share)))
+    spread.set(table, await loadWith(table, load.jobs))
+
+  const tasks = tables.map((table) => async () => {
+    const isLoaded = spread.get(table) ?? (await scheduler.run(() => loadWith(table, 1)))
+    return isLoaded ? [table.entry, ...((await scheduler.finish?.(table.entry, table.bytes)) ?? [])] : []
+  })
+  const restored = await runAllOrStop(tasks, async () => {
+    failed.abort()
+    scheduler.stop?.()
+  })
+  return new Set(restored.flat())
 }
 
 /** Loads one table through parallel COPY sessions, which commit only after the last object's digest has matched. */
@@ -141,6 +161,7 @@ export async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes
     bytes += chunk.length
     const end = bytes < batchBytes ? 0 : chunk.lastIndexOf(NEWLINE) + 1
     if (end > 0) {
+      reclaimBuffers(bytes)
       yield Buffer.concat([...chunks, chunk.subarray(0, end)])
       chunks = []
       bytes = 0

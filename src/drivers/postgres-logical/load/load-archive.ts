@@ -19,7 +19,8 @@ import { LARGE_OBJECT_COLUMNS_SQL } from '../../../postgres/restore/column-types
 import type { RestoreJob } from '../../../driver-kit/job.ts'
 import { findSplitArchive, readTocEntries } from '../dump/split-archive.ts'
 import { rethrowOutOfMemory } from './index-memory.ts'
-import { loadLargeTables } from './large-tables.ts'
+import { withTableFinisher } from './finish-tables.ts'
+import { type LoadSetup, loadLargeTables } from './large-tables.ts'
 import {
   loadEnvironment,
   type LoadJob,
@@ -146,7 +147,7 @@ async function restoreEntries(load: LoadJob, { path, download }: LocalArchive, r
   if (isIsolated || load.ignoresTablespaces) args.push('--no-tablespaces')
   if (load.login) args.push('--no-owner', '--no-privileges', '--no-comments')
   if (run.entries) {
-    const list = join(dir, 'entries')
+    const list = join(dir, `entries-${run.entries[0]?.id}`)
     await writeFile(list, run.entries.map(({ id }) => `${id};\n`).join(''))
     args.push(`--use-list=${list}`)
   }
@@ -217,13 +218,18 @@ async function sortNotNullConstraints(load: LoadJob, entries: readonly TocEntry[
 }
 
 /** Loads the large tables among `selected`, and returns the entries that remain for pg_restore. */
-async function streamLargeTables(load: LoadJob, archive: LocalArchive, selected: readonly TocEntry[], hasKeys = false) {
+async function streamLargeTables(
+  load: LoadJob,
+  archive: LocalArchive,
+  selected: readonly TocEntry[],
+  setup: Omit<LoadSetup, 'encodingSql'>,
+) {
   // The tables of extensions already have rows and unique indexes. They must not be truncated, and parallel sessions
   // could deadlock on them.
   const extensionData = new Set(listExtensionData(archive.entries))
   const candidates = selected.filter((entry) => !load.shouldSkip?.(entry) && !extensionData.has(entry))
   const encodingSql = archive.entries.find(({ kind }) => kind === 'ENCODING')?.sql ?? ''
-  const loaded = await loadLargeTables(load, candidates, { encodingSql, hasKeys })
+  const loaded = await loadLargeTables(load, candidates, { ...setup, encodingSql })
   return selected.filter((entry) => !loaded.has(entry))
 }
 
@@ -232,11 +238,19 @@ async function restoreRows(
   archive: LocalArchive,
   selected: readonly TocEntry[],
 ): Promise<LoadProblem[]> {
-  const remaining = await streamLargeTables(load, archive, selected)
-  return [
-    ...(await runRestorePass(load, archive, { section: 'data', entries: remaining })),
-    ...(await runRestorePass(load, archive, { section: 'post-data', entries: remaining })),
-  ]
+  const keys = {
+    entries: selected.filter((entry) => isIndexOrConstraint(entry) && !load.shouldSkip?.(entry)),
+    // An entry can have several statements, and must leave nothing behind if it is to be repeated.
+    create: async (job: LoadJob, entry: TocEntry) =>
+      (await restoreEntries(job, archive, { entries: [entry], args: ['--single-transaction'] })).isClean,
+  }
+  return withTableFinisher(load, archive.entries, keys, async (scheduler) => {
+    const remaining = await streamLargeTables(load, archive, selected, { scheduler })
+    return [
+      ...(await runRestorePass(load, archive, { section: 'data', entries: remaining })),
+      ...(await runRestorePass(load, archive, { section: 'post-data', entries: remaining })),
+    ]
+  })
 }
 
 /**
@@ -253,7 +267,7 @@ async function restoreKeysFirst(
 ): Promise<LoadProblem[]> {
   const { keys = [], rest = [] } = Object.groupBy(selected, (entry) => (isIndexOrConstraint(entry) ? 'keys' : 'rest'))
   const problems = await runRestorePass(load, archive, { section: 'post-data', entries: keys })
-  const remaining = load.filterRows ? await streamLargeTables(load, archive, rest, true) : rest
+  const remaining = load.filterRows ? await streamLargeTables(load, archive, rest, { hasKeys: true }) : rest
   return [
     ...problems,
     ...(await runRestorePass(load, archive, { section: 'data', entries: remaining, withoutTriggers: true })),

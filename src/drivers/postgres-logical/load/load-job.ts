@@ -69,6 +69,10 @@ export interface LoadJob
   isStandby?: boolean
   /** The `maintenance_work_mem` of each job. Defaults to 128 MB. */
   indexMemory?: string
+  /** If set, large tables are analyzed during the load, and their SQL names are added. */
+  analyzedTables?: string[]
+  /** If set, large tables are compared during the load. The SQL names of those that equal the backup are added. */
+  matchedTables?: string[]
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]
   /**

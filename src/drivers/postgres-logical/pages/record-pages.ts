@@ -6,7 +6,7 @@
 import { createSemaphore } from '../../../util/concurrency/semaphore.ts'
 import { messageOf } from '../../../core/errors.ts'
 import { isLoadedDirectly, isolateEntries, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
-import type { RowDigest } from '../../../postgres/verify/row-digest.ts'
+import type { RowLog } from '../dump/cut-archive.ts'
 import type { ArchiveReader } from '../dump/measure-archive.ts'
 import type { ArchiveRecorder } from '../dump/store-archive.ts'
 import { type LargeTables, matchIndex, type PagedTable } from './conditions.ts'
@@ -24,6 +24,8 @@ import {
 } from './page-index.ts'
 import type { PageSession } from './page-session.ts'
 import { countRangeRows, type RangeCounts } from './scan-pages.ts'
+
+const MAX_WAITING_BYTES = 8 * 1024 ** 2
 
 export type PageRecorder = ReturnType<typeof createPageRecorder>
 type TableRecorder = ReturnType<typeof recordTable>
@@ -101,18 +103,19 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
         lastScan = counts
       }
 
-      let waiting: TableRecorder[] = []
-      let current: { recorder: TableRecorder; digest: RowDigest } | undefined
+      // pg_dump goes on while its scan runs, until the waiting rows would take too much memory.
+      let waitingBytes = 0
+      let assigned: Promise<unknown> = Promise.resolve()
       return {
-        begin(id, digest) {
-          const recorder = recorders.get(id)
-          current = recorder && { recorder, digest }
-          if (recorder) waiting.push(recorder)
+        ids,
+        add(id, rows) {
+          waitingBytes += rows.byteLength
+          assigned = (recorders.get(id) as TableRecorder).add(rows).then(() => {
+            waitingBytes -= rows.byteLength
+          })
         },
-        endRow: (bytes) => current?.recorder.add(bytes, current.digest),
         async drain() {
-          for (const recorder of waiting) await recorder.drain()
-          waiting = current ? [current.recorder] : []
+          if (waitingBytes > MAX_WAITING_BYTES) await assigned
         },
       }
     },
@@ -155,8 +158,6 @@ function recordTable(
   before?: { ranges: Uint32Array; scale: number },
 ) {
   const ranges = new Uint32Array(length * RANGE_FIELDS)
-  /** The length of each unassigned row, and the table's two sums after it. */
-  const pending: number[] = []
   let isConsistent = true
   let isViolated = false
 
@@ -187,8 +188,8 @@ function recordTable(
     startTwo = sumTwo
   }
 
-  /** Assigns the pending rows to their ranges. Stops at a range that needs more rows. */
-  async function drain(): Promise<void> {
+  /** Assigns rows to their ranges once the scan has ended, in the order of the calls. */
+  async function add(pending: RowLog): Promise<void> {
     const counts = await scan
     let at = 0
     while (counts && isConsistent && range < length) {
@@ -205,15 +206,13 @@ function recordTable(
 
     // Rows that fit no range mean that the scan and pg_dump disagree, so the table gets no index.
     if (!counts || at < pending.length) isConsistent = false
-    pending.length = 0
   }
 
   return {
     ranges,
-    drain,
-    add: (rowBytes: number, digest: RowDigest): void => void pending.push(rowBytes, digest.sumOne, digest.sumTwo),
+    add,
     async finish() {
-      await drain()
+      await add(new Uint32Array())
       isConsistent &&= range === length
       return { isConsistent, isViolated: isConsistent && isViolated }
     },

@@ -11,7 +11,7 @@ import { getSplitSizes } from '../config.ts'
 import { type ArchiveReader, type DumpStats, openArchive } from '../dump/measure-archive.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import { DATA_ROLE } from '../dump/split-archive.ts'
-import { createRowChunker } from '../dump/store-archive.ts'
+import { createRowChunker } from '../dump/cut-archive.ts'
 import { checkSkipping, type SkipPlan } from './check-skipping.ts'
 import { type LargeTables, matchIndex, type PagedTable } from './conditions.ts'
 import {

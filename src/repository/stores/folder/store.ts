@@ -71,8 +71,7 @@ export async function createFolderStore(path: string): Promise<Store> {
         .catch(ifMissing(undefined))
         .catch(failedTo('read', key))
       if (!file) throw objectNotFoundError(name, key)
-      if ((await file.stat()).isFile())
-        return createReadStream('', { fd: file, start, signal, highWaterMark: 256 * 1024 })
+      if ((await file.stat()).isFile()) return createReadStream('', { fd: file, start, signal })
       await file.close()
       throw objectNotFoundError(name, key)
     },
@@ -393,11 +392,23 @@ async function joinParts(files: string[], whole: string): Promise<{ size: number
   const [first, ...rest] = files
   if (first) await rename(first, whole)
   else await writeFile(whole, '')
+  const buffer = Buffer.allocUnsafeSlow(512 * 1024)
   for (const file of rest) {
-    await writeFile(whole, createReadStream(file), { flag: 'a' })
+    await writeFile(whole, readIntoBuffer(file, buffer), { flag: 'a' })
     await rm(file)
   }
   const handle = await open(whole, 'r')
   await handle.sync().finally(() => handle.close())
-  return measureStream(createReadStream(whole))
+  return measureStream(readIntoBuffer(whole, buffer))
+}
+
+/** Yields the content of a file. Each chunk is overwritten when the next one is requested. */
+async function* readIntoBuffer(path: string, buffer: Buffer): AsyncGenerator<Buffer> {
+  const file = await open(path)
+  try {
+    for (let read = await file.read(buffer); read.bytesRead > 0; read = await file.read(buffer))
+      yield buffer.subarray(0, read.bytesRead)
+  } finally {
+    await file.close()
+  }
 }

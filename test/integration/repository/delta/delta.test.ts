@@ -359,6 +359,32 @@ describe('segments', () => {
     expect((await restore(full)).equals(data)).toBe(true)
   })
 
+  it('and bases are requested once, before the previous object has ended', async () => {
+    const data = noise(40 * KB * KB)
+    const full = await backUp(data, undefined, { segmentBytes: 20 * KB * KB })
+    for (const { artifacts } of [full, await backUp(data, full)]) {
+      downloads = []
+      let position = 0
+      for await (const chunk of readRanges(source(), artifacts, [{ start: 0, end: data.length }])) {
+        expect(chunk.equals(data.subarray(position, position + chunk.length))).toBe(true)
+        position += chunk.length
+        if (position > 19 * KB * KB) await expect.poll(() => downloads).toContain(full.artifacts[1]?.key)
+      }
+      expect([position, downloads]).toEqual([data.length, [...new Set(downloads)]])
+    }
+  })
+
+  it('report a missing one only after the bytes before it', async () => {
+    const { artifacts } = await backUp(noise(1500 * KB), undefined, { segmentBytes: 500 * KB })
+    await store.delete(artifacts[1]?.key ?? '')
+    let bytes = 0
+    const read = async () => {
+      for await (const { length } of readRanges(source(), artifacts, [{ start: 0, end: 1500 * KB }])) bytes += length
+    }
+    await expect(read()).rejects.toThrow('is missing from the repository')
+    expect(bytes).toBe(artifacts[0]?.plainBytes)
+  })
+
   it('and bases outside a range are not downloaded', async () => {
     const data = noise(3000 * KB)
     const full = await backUp(data, undefined, { segmentBytes: 500 * KB })

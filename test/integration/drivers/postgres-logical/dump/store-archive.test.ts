@@ -4,8 +4,10 @@
  */
 import { buffer } from 'node:stream/consumers'
 import { hash } from 'node:crypto'
+import { existsSync, readdirSync, readlinkSync } from 'node:fs'
+import { tmpdir } from 'node:os'
 import fc from 'fast-check'
-import { expect, it } from 'vitest'
+import { describe, expect, it } from 'vitest'
 import type { Artifact } from '../../../../../src/core/records/schemas.ts'
 import { openArchive } from '../../../../../src/drivers/postgres-logical/dump/measure-archive.ts'
 import { findSplitArchive, streamArchive } from '../../../../../src/drivers/postgres-logical/dump/split-archive.ts'
@@ -16,6 +18,7 @@ import {
 import type { Deltas } from '../../../../../src/repository/delta/chunk-writer.ts'
 import { createArtifactSink } from '../../../../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../../../../src/repository/stream/artifact-source.ts'
+import { withProgramOutput } from '../../../../../src/util/process/read-output.ts'
 import { openDeltas } from '../../../../support/deltas.ts'
 import { createMemoryStore } from '../../../../support/memory-store.ts'
 
@@ -44,6 +47,7 @@ function* readInChunks(bytes: Buffer, size: number): Generator<Buffer> {
   for (let at = 0; at < bytes.length; at += size) yield shared.subarray(0, bytes.copy(shared, 0, at))
 }
 
+const SIZES = { own: 50_000, object: 10_000_000 }
 const store = createMemoryStore()
 const source = createArtifactSource({ store })
 let backups = 0
@@ -52,7 +56,7 @@ const openSink = (deltas?: Deltas) =>
 
 async function storeBytes(bytes: Buffer, options: Partial<StoreArchiveOptions> = {}, inputBytes = 65_536) {
   const archive = await openArchive(readInChunks(bytes, inputBytes))
-  return storeArchive(archive, { sink: openSink(), sizes: { own: 50_000, object: 10_000_000 }, ...options })
+  return (await storeArchive(archive, { sink: openSink(), sizes: SIZES, ...options })).artifacts
 }
 
 async function readBack(artifacts: Artifact[]): Promise<string> {
@@ -140,7 +144,8 @@ it.each([7, 1000, 131_072])(
     const deltas = await openDeltas(store, { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) })
 
     const lengths: number[] = []
-    const recorder = { begin() {}, endRow: (bytes: number) => void lengths.push(bytes), async drain() {} }
+    const add = (_: number, log: Uint32Array) => void lengths.push(...log.filter((_, at) => at % 3 === 0))
+    const recorder = { ids: [1], add, async drain() {} }
     const delta = await storeBytes(
       Buffer.concat([HEADER, encodeTable(1, pieces)]),
       { sink: openSink(deltas), recorder },
@@ -150,3 +155,63 @@ it.each([7, 1000, 131_072])(
     expect(delta.map(({ key }) => key)).toEqual(artifacts.map(({ key }) => key))
   },
 )
+
+describe('in a thread', () => {
+  const tables = [makeRows(5), makeRows(70_000), [`${makeRows(9000, 'long').join('').replaceAll('\n', ' ')}\n`], []]
+
+  /** Stores the output of a shell script that gets `stdin`, as a stand-in for pg_dump. */
+  const storeOutput = (
+    stdin: Buffer,
+    { script = 'cat', sink = openSink(), stop = new AbortController(), cancels = false } = {},
+  ) =>
+    withProgramOutput(
+      { program: 'sh', args: ['-c', script], stdin },
+      { folder: tmpdir(), signal: stop.signal },
+      async (output) => {
+        const recorder = { ids: [], add() {}, drain: async () => void (cancels && stop.abort()) }
+        return storeArchive(await openArchive(output.chunks), { sink, sizes: SIZES, output, recorder })
+      },
+    )
+
+  /** The named pipes are the only open files that were deleted. */
+  const listOpenPipes = () =>
+    readdirSync('/proc/self/fd').filter(
+      (fd) => existsSync(`/proc/self/fd/${fd}`) && /-\w{12} \(deleted\)$/.test(readlinkSync(`/proc/self/fd/${fd}`)),
+    )
+
+  it('finds the same chunks and objects as the main thread', async () => {
+    const sink = openSink(await openDeltas(store))
+    const { artifacts } = await storeOutput(encodeArchive(tables), { sink })
+    const listContents = (list: Artifact[]) => list.map(({ blake3, blocks }) => [blake3, blocks])
+    expect(listContents(artifacts)).toEqual(listContents(await storeBytes(encodeArchive(tables))))
+
+    const deltas = await openDeltas(store, { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) })
+    const delta = await storeBytes(encodeArchive(tables), { sink: openSink(deltas) })
+    expect(delta.reduce((sum, { storedBytes }) => sum + storedBytes, 0)).toBeLessThan(1000)
+  })
+
+  it('stores a small archive whose writer has exited already', async () => {
+    const { artifacts } = await storeOutput(encodeArchive([['a\n']]))
+    expect(await readBack(artifacts)).toBe(reassembled([['a\n']]).toString('latin1'))
+  })
+
+  it.each([
+    ['between two tables', 'cat; echo lost connection >&2; exit 1', 'lost connection'],
+    ['within a table', 'head -c -9; echo lost connection >&2; exit 1', 'lost connection'],
+    ['without an error', 'head -c -9', 'it is truncated'],
+  ])('fails if the program stops %s', async (_, script, message) => {
+    await expect(storeOutput(encodeArchive(tables), { script })).rejects.toThrow(message)
+  })
+
+  it('ends if it is cancelled while the program is silent', async () => {
+    const stored = storeOutput(encodeArchive(tables), { script: 'cat; exec sleep infinity', cancels: true })
+    await expect(stored).rejects.toMatchObject({ code: 'CANCELLED' })
+  })
+
+  it('throws the error of an upload, and closes the pipe', async () => {
+    const full = { ...store, put: () => Promise.reject(new Error('the store is full')) }
+    const sink = createArtifactSink({ store: full, prefix: 'full/', attempt: 1, recipients: [] })
+    await expect(storeOutput(encodeArchive(tables), { sink })).rejects.toThrow('the store is full')
+    expect(listOpenPipes()).toEqual([])
+  })
+})
