@@ -170,7 +170,7 @@ const logicalFields = {
     .describe(
       "whether a delta reads only the pages that have changed. By default it does, except in other roles' tables if the login is a superuser",
     ),
-  compressionLevel: z.number().int().min(1).max(19).default(1).describe('zstd compression level'),
+  compressionLevel: z.number().int().min(1).max(19).default(2).describe('zstd compression level'),
   walSource: name
     .optional()
     .describe('the postgres-physical source that has the WAL of this database. Restores can then go to any moment'),

@@ -95,6 +95,21 @@ describe('a large table', () => {
     expect(await queryRows(connection, 'select from pg_stats_ext')).toHaveLength(1)
   })
 
+  it('is analyzed after its children are loaded', async () => {
+    const child = 'create table child () inherits (big); insert into child (id) select generate_series(1, 2000)'
+    const { connection } = await verify(await backUp('inherited', child))
+    const sql = `select from pg_stats where attname = 'u' and inherited and null_frac > 0`
+    expect(await queryRows(connection, sql)).toHaveLength(1)
+  })
+
+  it('keeps its keys if it is a partition', async () => {
+    const sql = `create table parts (id int primary key references big, u text) partition by hash (id); create index on parts (u);
+      create table even partition of parts for values with (modulus 2, remainder 0);
+      create table odd partition of parts for values with (modulus 2, remainder 1); insert into parts select id, u from big`
+    const { matchedTables, failed, warnings } = await verify(await backUp('partitioned', sql))
+    expect([matchedTables?.length, failed, warnings]).toEqual([3, '[]', []])
+  })
+
   it('leaves no values in the statistics if the script of the server empties it', async () => {
     const script = join(root, 'mask.sql')
     await writeFile(script, 'truncate public.big cascade;')
@@ -118,9 +133,10 @@ describe('the size of a load into a server', () => {
   it('follows the settings, and leaves half of the free connections', async () => {
     const tuned = await createCluster({ settings: { shared_buffers: '2GB', maintenance_work_mem: '1GB' } })
     onTestFinished(() => tuned.destroy())
+    await tuned.query('alter database postgres connection limit 5')
     expect(await sizeServerLoad(tuned.connection())).toEqual({ jobs: 4, indexMemory: '256MB' })
-    await tuned.query('alter role postgres connection limit 14')
-    expect(await sizeServerLoad(tuned.connection())).toEqual({ jobs: 2, indexMemory: '512MB' })
+    await tuned.query('create role limited login connection limit 14')
+    expect(await sizeServerLoad(`${tuned.connection()} user=limited`)).toEqual({ jobs: 2, indexMemory: '512MB' })
   })
 
   it('is refused if the requested jobs lack connections', async () => {

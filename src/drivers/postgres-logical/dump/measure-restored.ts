@@ -1,6 +1,6 @@
 /** Computes the content statistics of a restored database with the method that the backup used for the source. */
 import type { DatabaseContent } from '../../../core/records/schemas.ts'
-import { queryRows } from '../../../postgres/connection/client.ts'
+import { queryRows, withClient } from '../../../postgres/connection/client.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../../../postgres/privileges/user-code.ts'
 import { addRowDigests } from '../../../postgres/verify/row-digest.ts'
 import { FIRST_USER_OID } from '../../../postgres/restore/dependencies.ts'
@@ -93,8 +93,11 @@ export async function measureTable(
   const [name = '', columns] = [table.name, table.columns].map((sql) => sql && quoteWords(sql, () => true))
   const copy = (source: string, list?: string, settings?: Record<string, string>) =>
     run(async () => measureRows(await copyRowsCommand(source, list, options, settings), options.signal))
-  const readLayout = () => queryRows<{ pages: number; columns: string }>(options.connection, TABLE_LAYOUT_SQL, name)
-  const [layout] = table.ranges > 1 ? await readLayout() : []
+  const readLayout = () =>
+    withClient(options.connection, { signal: options.signal }, (client) =>
+      queryRows<{ pages: number; columns: string }>(client, TABLE_LAYOUT_SQL, name),
+    )
+  const [layout] = table.ranges > 1 ? await run(readLayout) : []
   if (!layout) return copy(name, columns)
 
   // A scan of TID ranges has no buffer ring, and would empty the cache of a shared server. There, each session scans the

@@ -13,12 +13,16 @@ const FREE_SLOTS_PER_PROCESS = 8
 const FREE_SLOTS_SQL = `select least(
     current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
       - coalesce(current_setting('reserved_connections', true)::int, 0) - (select count(datid) from pg_stat_activity),
-    nullif(rolconnlimit, -1) - (select count(*) from pg_stat_activity where usesysid = r.oid),
-    nullif(datconnlimit, -1) - (select count(*) from pg_stat_activity where datid = d.oid))::int
+    case when not ($1 and rolsuper) then nullif(rolconnlimit, -1) end - (select count(*) from pg_stat_activity where usesysid = r.oid),
+    case when not $1 then nullif(datconnlimit, -1) end - (select count(*) from pg_stat_activity where datid = d.oid))::int
   from pg_roles r, pg_database d where rolname = session_user and datname = current_database()`
 
-/** Returns the number of further sessions that the client's role can open in its database. */
-export const countFreeSlots = (client: Client): Promise<number> => queryValue<number>(client, FREE_SLOTS_SQL)
+/**
+ * Returns the number of further sessions that the client's role can open in its database. With `isForLoad`, they are for
+ * a new database, in which a superuser uses a temporary login.
+ */
+export const countFreeSlots = (client: Client, { isForLoad = false } = {}): Promise<number> =>
+  queryValue<number>(client, FREE_SLOTS_SQL, isForLoad)
 
 /** Returns the number of sessions that may read tables, from 1 to `jobs`. */
 export async function countAllowedReaders(client: Client, jobs: number): Promise<number> {

@@ -90,7 +90,15 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
 const readLoginName = async ({ connection }: { connection: string }): Promise<string> =>
   formatLoginName(await queryValue(connection, 'select current_database()::text'))
 
-function requireValidOptions({ parts, mode, sequence, server, roles, acceptDifferences }: DriverRestoreOptions): void {
+function requireValidOptions({
+  parts,
+  mode,
+  sequence,
+  server,
+  roles,
+  acceptDifferences,
+  jobs,
+}: DriverRestoreOptions): void {
   const refuse = (object: string, message: string, next: string): never => {
     throw errors.inputInvalid(message, { object, next })
   }
@@ -98,6 +106,8 @@ function requireValidOptions({ parts, mode, sequence, server, roles, acceptDiffe
     refuse('parts', 'Cannot restore single lenses to a server or with other roles', 'omit --part')
   if (parts && acceptDifferences)
     refuse('parts', 'Cannot accept a difference in single lenses', 'omit --part to restore the whole database')
+  if (parts && jobs)
+    refuse('jobs', 'Cannot restore single lenses with --jobs: they share one transaction', 'omit --jobs')
   if (mode && !parts)
     refuse('mode', '--mode needs --part: it applies to single lenses', 'choose lenses with --part, or omit --mode')
   if (parts && !mode) {

@@ -2,7 +2,7 @@
 import pg from 'pg'
 import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
 import { formatShortList } from '../../../core/format.ts'
-import { type Client, queryColumn } from '../../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryValue } from '../../../postgres/connection/client.ts'
 import { FIRST_USER_OID } from '../../../postgres/restore/dependencies.ts'
 import { withUserSearchPath } from '../../../postgres/connection/session-settings.ts'
 import { type LoadJob, withLoadSession } from './load-job.ts'
@@ -22,11 +22,17 @@ const withAnalyzeSession = (load: LoadJob, use: (client: Client) => Promise<unkn
 const formatAnalyze = ({ login }: LoadJob, table: string): string =>
   login ? withUserSearchPath(`analyze ${table}`) : `analyze ${table}`
 
-/** Runs ANALYZE on the table with this SQL name, and adds it to `load.analyzedTables`. Throws the server's error. */
-export async function analyzeTable(load: LoadJob, table: string): Promise<void> {
-  await withAnalyzeSession(load, (client) => client.query(formatAnalyze(load, table)))
-  load.analyzedTables?.push(table)
-}
+/**
+ * Runs ANALYZE on the table with this SQL name, and adds it to `load.analyzedTables`. Skips a parent or a partition,
+ * because a parent's statistics need the rows of all its children. Throws the server's error.
+ */
+export const analyzeTable = (load: LoadJob, table: string): Promise<void> =>
+  withAnalyzeSession(load, async (client) => {
+    const sql = 'select relhassubclass or relispartition from pg_class where oid = $1::regclass'
+    if (await queryValue<boolean>(client, sql, table)) return
+    await client.query(formatAnalyze(load, table))
+    load.analyzedTables?.push(table)
+  })
 
 /**
  * Runs ANALYZE on all tables of the role that has loaded them, in `load.jobs` sessions. Returns a warning if it fails

@@ -62,7 +62,7 @@ const SERVER_SIZE_SQL = `select current_setting('max_parallel_workers')::int as 
 export async function sizeServerLoad(connection: string, requestedJobs?: number): Promise<LoadSize> {
   const { workers, bufferBytes, maintenanceBytes, freeSlots } = await withClient(connection, {}, async (client) => ({
     ...(await queryRow<Record<'workers' | 'bufferBytes' | 'maintenanceBytes', number>>(client, SERVER_SIZE_SQL)),
-    freeSlots: await countFreeSlots(client),
+    freeSlots: await countFreeSlots(client, { isForLoad: true }),
   }))
   const countJobs = (slots: number) => Math.max(1, Math.floor((slots - OTHER_SESSIONS) / SESSIONS_PER_JOB))
   if (requestedJobs !== undefined && requestedJobs > countJobs(freeSlots))
