@@ -15,6 +15,7 @@ export interface CpuBudget {
   busiestThread: number
   /** The worker's other children: PostgreSQL's programs, `zstd` and `age`. */
   programs: number
+  /** The benchmark's own server. The sandboxed instance of a verification is not counted anywhere. */
   server: number
   /** The highest resident memory of the worker together with its Node children. */
   peakMb: number

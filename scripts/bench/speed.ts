@@ -48,8 +48,7 @@ export async function benchSpeed(bench: Bench, selected: readonly string[]): Pro
   const holdfast = await installPackage(bench)
   const { keys } = await createKeys(bench.dir)
   const cluster = await createSource(bench)
-  const distant = (await (await openDistantS3(bench)).create('distant')).holdfast
-  const current = await startBuild(bench, 'current', { holdfast, keys, cluster, distant })
+  const current = await startBuild(bench, 'current', { holdfast, keys, cluster })
   const earlier = bench.baseline
     ? await startBuild(bench, 'earlier', { holdfast: bench.baseline, keys, cluster })
     : undefined
@@ -59,7 +58,11 @@ export async function benchSpeed(bench: Bench, selected: readonly string[]): Pro
   const speed = { ...bench, cluster, current, earlier }
   await dumpWithStockTool(speed)
   for (const build of [current, earlier]) for (const source of ['shop', 'small']) await build?.run('backup', source)
-  if (selected.includes('speed-restore')) await benchRestores(speed)
+  if (selected.includes('speed-restore')) {
+    // The bucket gets its own installation, because every repository adds to the time and memory of a run.
+    const repository = (await (await openDistantS3(bench)).create('distant')).holdfast
+    await benchRestores(speed, await startBuild(bench, 'distant', { holdfast, keys, cluster, repository }))
+  }
   if (selected.includes('speed-backup')) await benchBackups(speed)
 }
 
@@ -82,19 +85,24 @@ async function createSource({ dir, cleanup, say, signal, size }: Bench): Promise
 async function startBuild(
   bench: Bench,
   build: string,
-  { holdfast, keys, cluster, distant }: Omit<InstalledPackage, 'connection'> & { cluster: Cluster; distant?: object },
+  {
+    holdfast,
+    keys,
+    cluster,
+    repository,
+  }: Omit<InstalledPackage, 'connection'> & { cluster: Cluster; repository?: object },
 ) {
-  const source = (database: string, repository = 'hot') => ({
+  const source = (database: string) => ({
     driver: 'postgres-logical',
     connection: cluster.connection(database),
     binDir: cluster.binDir,
-    repository,
+    repository: 'hot',
   })
   const config = {
     ...keys,
-    repositories: { hot: { type: 'folder', path: join(bench.dir, `${build}-repository`) }, distant },
+    repositories: { hot: repository ?? { type: 'folder', path: join(bench.dir, `${build}-repository`) } },
     servers: { target: { connection: cluster.connection('postgres') } },
-    sources: { shop: source(DATABASE), small: source('small'), distant: distant && source(DATABASE, 'distant') },
+    sources: { shop: source(DATABASE), small: source('small') },
   }
   const up = await startHoldfastUp(bench, holdfast, { name: build, config, args: ['--no-schedules'] })
 
@@ -155,8 +163,8 @@ async function benchBackups(bench: SpeedBench): Promise<void> {
   for (const pair of others) addTime(bench, await measureAll(bench, [...pair]), pair, 1)
 }
 
-async function benchRestores(bench: SpeedBench): Promise<void> {
-  const { cluster, current } = bench
+async function benchRestores(bench: SpeedBench, withS3: Build): Promise<void> {
+  const { cluster } = bench
   const after = () => cluster.query(`drop database ${COPY}`)
   const stock: Variant = {
     name: 'pg_restore -j2 and ANALYZE',
@@ -170,8 +178,8 @@ async function benchRestores(bench: SpeedBench): Promise<void> {
   const destination = ['--server', 'target', '--into', COPY]
   const restores = measureBoth(bench, 'restore to a server', ['restore', 'shop', ...destination], { after })
   const verifications = measureBoth(bench, 'full verification', ['verify', 'shop', '--depth', 'full'])
-  const distant = current.measure('restore from S3 with latency', ['restore', 'distant', ...destination], { after })
-  await current.run('backup', 'distant')
+  const distant = withS3.measure('restore from S3 with latency', ['restore', 'shop', ...destination], { after })
+  await withS3.run('backup', 'shop')
 
   const samples = await measureAll(bench, [stock, ...restores, distant, ...verifications])
   for (const command of restores) addTime(bench, samples, [command, stock], 1.35)
