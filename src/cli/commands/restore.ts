@@ -1,6 +1,7 @@
 /** Implements the commands that recover data: `restore`, `instance` and `projection rebuild`. */
 import { Option } from 'commander'
 import {
+  MAX_JOBS,
   RESTORE_MODES,
   type RestoreField,
   type RestoreInput,
@@ -129,7 +130,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .option(
       '--jobs <number>',
       'tables or indexes of a dump to load at once (default: by the size of the destination)',
-      Number,
+      parseJobs,
     )
     .optionsGroup('Where to read from:')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
@@ -186,6 +187,12 @@ function buildRequest({
     roles: role && parseNameValuePairs(role, '--role', 'app=staging_app'),
     acceptDifferences: acceptDifference,
   }
+}
+
+function parseJobs(text: string): number {
+  const jobs = Number(text)
+  if (Number.isInteger(jobs) && jobs >= 1 && jobs <= MAX_JOBS) return jobs
+  throw refuse('--jobs', `cannot be "${text}"`, `write a whole number from 1 to ${MAX_JOBS}, or leave --jobs out`)
 }
 
 function parseTarget(text: string): [string, unknown] {
