@@ -127,11 +127,7 @@ export function addRestoreCommands(program: CliCommand): void {
     .optionsGroup('Adapting a PostgreSQL database to its server:')
     .option('--role <old=new>', "give a role's objects to another role; repeatable", collectRepeated)
     .option('--create-roles', 'create the roles that the database uses and the server lacks')
-    .option(
-      '--jobs <number>',
-      'tables or indexes of a dump to load at once (default: by the size of the destination)',
-      parseJobs,
-    )
+    .option('--jobs <number>', 'tables or indexes of a dump to load at once (default: automatic)', parseJobs)
     .optionsGroup('Where to read from:')
     .option('--repository <name>', 'read from this repository; with --offline, also a URL such as s3://bucket/prefix')
     .option(...AS_OF_OPTION)
