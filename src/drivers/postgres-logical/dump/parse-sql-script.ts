@@ -226,7 +226,8 @@ export class ScriptCursor {
     this.text = text
     if (this.#within === 'rows') {
       if (text === '\\.') this.#within = 'nothing'
-    } else if (this.#within === 'nothing' && /^(?:$|--|\\)/.test(text)) {
+    } else if (this.#within === 'nothing' && /^(?: *$|--|\\)/.test(text)) {
+      // Spaces fill the place of a statement that was removed from an archive, or shortened.
       const heading = HEADING.exec(text)?.groups
       if (heading) this.entry = entryFromHeading(heading, this.line)
       if (/^\\restrict \w+$/.test(text)) this.#settings.set('restrict', text)
@@ -238,7 +239,7 @@ export class ScriptCursor {
     else this.statement += `\n${text}`
     this.#quote = findOpenDelimiter(text, this.#quote)
     this.#within = 'statement'
-    if (this.#quote !== '' || !text.endsWith(';')) return
+    if (this.#quote !== '' || !text.trimEnd().endsWith(';')) return
     this.#within = /^COPY .* FROM stdin;$/s.test(this.statement) ? 'rows' : 'nothing'
     const name = SETTING.exec(this.statement)?.[0]
     if (name) this.#settings.set(name.replace(/^RE/, ''), this.statement)
