@@ -28,6 +28,8 @@ const fail = (detail: string): ProbeOutcome => ({ ok: false, detail })
 export const PROBE_ROOT = 'holdfast/probe/'
 
 const SIMULTANEOUS_WRITERS = 8
+/** A nearby store can finish the first write before a busy worker has sent the second. */
+const SIMULTANEOUS_ROUNDS = 5
 
 const PROBES: Probe[] = [
   {
@@ -58,7 +60,9 @@ const PROBES: Probe[] = [
         )
 
       // With versioning, Ceph 20 refuses a later write, but accepts all that overlap.
-      const winners = await writeSimultaneously(store, `${key}-simultaneous`)
+      let winners = 1
+      for (let round = 0; round < SIMULTANEOUS_ROUNDS && winners === 1; round++)
+        winners = await writeSimultaneously(store, `${key}-simultaneous-${round}`)
       return winners === 1
         ? pass(`the second write was refused, and one of ${SIMULTANEOUS_WRITERS} simultaneous writes succeeded`)
         : fail(
