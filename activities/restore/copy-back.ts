@@ -25,13 +25,15 @@ import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
 import { describeRevert } from '../../src/contract/table-preview.ts'
 import { matchTables } from '../../src/core/points/table-history.ts'
 import { writeSamples } from '../../src/restore/tables/sample-file.ts'
+import { readReceiptXid } from '../../src/restore/tables/transaction.ts'
 import { getRowsDir } from './table-rows.ts'
 
 /**
  * The JSON file that is stored with a restored database, for copying its tables to the live database later. `source`
  * names the backed-up source, to prevent copying tables into a different source's database.
  */
-interface InstanceMetadata extends Pick<CopyTablesOptions, 'where' | 'conditionTables' | 'omittedRows' | 'revert'> {
+interface InstanceMetadata
+  extends Pick<CopyTablesOptions, 'where' | 'conditionTables' | 'omittedRows' | 'revert' | 'undo' | 'removedRows'> {
   source: string
   connection: string
   recoveryPoint?: string
@@ -63,13 +65,14 @@ export function createCopyBackActivities(services: Services) {
       return withProgress(async (context) => {
         const scope = await openInstance(services, input, context)
         context.onProgress({ phase: 'copy back' })
+        const receipt = join(instanceDir(services, source, instance), `copy-back-${context.runId}.json`)
         const copied = await copyTablesBack({
           ...scope,
           tables,
           into,
           dependents,
           triggers,
-          receipt: join(instanceDir(services, source, instance), `copy-back-${context.runId}.json`),
+          receipt,
           beforeCommit: context.requireCurrent,
         })
         const changed = copied.tables.filter(
@@ -78,8 +81,24 @@ export function createCopyBackActivities(services: Services) {
         if (changed.length === 0 && !copied.createdDependents?.length) return { source, instance, ...copied }
 
         const repaired = changed.length > 0 ? changed.map(({ target }) => target) : tables
-        const warnings = await recordRepair(services, source, { from: scope.recoveryPoint, tables: repaired })
-        return { source, instance, ...copied, isRepair: true, warnings: [...copied.warnings, ...warnings] }
+        const { recoveryPoint, undo, where, revert } = scope
+        const { walSource } = getTraits(getSourceConfig(services.config, source))
+        const warnings = await recordRepair(services, source, {
+          from: recoveryPoint,
+          tables: repaired,
+          // A later search of the WAL must propose neither transaction.
+          xid: walSource === undefined ? undefined : await readReceiptXid(receipt),
+          undone: undo && where === undefined ? { xid: undo.xid, columns: revert?.columns } : undefined,
+        })
+        const unknownAfter = undo || changed.length === 0 ? undefined : scope.dataTime
+        return {
+          source,
+          instance,
+          ...copied,
+          unknownAfter,
+          isRepair: true,
+          warnings: [...copied.warnings, ...warnings],
+        }
       })
     },
   }
@@ -148,7 +167,10 @@ async function identifyLiveDatabase(services: Services, input: CopyBackInput, co
 }
 
 interface RestoredInstance
-  extends Pick<InstanceMetadata, 'recoveryPoint' | 'dataTime' | 'where' | 'omittedRows' | 'revert'> {
+  extends Pick<
+    InstanceMetadata,
+    'recoveryPoint' | 'dataTime' | 'where' | 'omittedRows' | 'revert' | 'undo' | 'removedRows'
+  > {
   source: string
   instance: string
   connection: string
@@ -200,7 +222,7 @@ export async function prepareCopyBack(
   restored: RestoredInstance,
 ): Promise<
   LostDependents &
-    Pick<RestoreReport, 'revert' | 'partialTables' | 'samplesDir' | 'notes'> & {
+    Pick<RestoreReport, 'revert' | 'undo' | 'unknownAfter' | 'partialTables' | 'samplesDir' | 'notes'> & {
       tables: RestoredTable[]
       warnings: Warning[]
     }
@@ -239,6 +261,8 @@ export async function prepareCopyBack(
       copyBack: formatCopyBackCommand(source, instance, [table.name], ...options),
     })),
     revert: revert?.columns,
+    undo: origin.undo,
+    unknownAfter: origin.undo || !names?.length ? undefined : origin.dataTime,
     samplesDir: samples.length > 0 ? dir : undefined,
     partialTables: partialTables.length > 0 ? partialTables : undefined,
     notes: revert && [describeRevert(origin.recoveryPoint ?? '', revert)],

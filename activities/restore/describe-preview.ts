@@ -1,6 +1,7 @@
 /** Describes what a restore in place or a copy-back would change, for the person who confirms it. Performs no I/O. */
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
+import { describeCandidate, type UndoneTransaction } from '../../src/contract/undo.ts'
 import { formatTimeSpan, printable } from '../../src/core/format.ts'
 import { findEmptiedTables, omittedNames } from '../../src/core/points/omissions.ts'
 import { getHistoryTime, type Manifest, type Omission } from '../../src/core/records/schemas.ts'
@@ -146,13 +147,20 @@ export function describeCopyBackPreview(
     recoveryPoint = '',
     revert,
     fingerprint,
-  }: { dataTime?: string; recoveryPoint?: string; revert?: SavedRevert; fingerprint?: string },
+    undo,
+  }: {
+    undo?: UndoneTransaction
+    dataTime?: string
+    recoveryPoint?: string
+    revert?: SavedRevert
+    fingerprint?: string
+  },
 ): Preview {
   const copied = input.dependents === 'only' ? [] : tables.filter(({ lostWith }) => !lostWith)
   const subject = `${input.dependents === 'only' ? 'the dependent objects of ' : ''}${input.tables.join(', ')}`
   const triggers = listPreviewTriggers(copied).join(', ')
   const preview = {
-    table: copied.length > 0 ? tabulatePreview(copied, revert !== undefined) : undefined,
+    table: copied.length > 0 ? tabulatePreview(copied, { revert, undo }) : undefined,
     details: [
       ...listPreviewRemarks(copied),
       ...(input.dependents ? dependents.map((name) => `Recreates ${name}`) : []),
@@ -179,7 +187,9 @@ export function describeCopyBackPreview(
     ...preview,
     action: `Copy ${subject} from ${input.instance} into the live database of ${input.source}`,
     loss: [
-      `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost.`,
+      undo
+        ? `${describeCandidate(undo)}. Rows that other transactions deleted stay lost.`
+        : `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost. Their number is unknown.`,
       'The copy-back itself removes nothing: it only adds rows, tables and their dependent objects.',
     ],
   }

@@ -63,25 +63,8 @@ export function createWalDumpActivities(services: Services) {
 
     /** Plans the route to a moment. Must run on the host of the physical source, if it has one. */
     planDumpFromWal: withContext(async (query: MomentQuery, { host }): Promise<RoutePlan> => {
-      const read = () => readHistory(options, query.source, { ...query, host })
-      const plan = (history: RecoveryHistory, isSwitched = false) =>
-        createRoutePlanner(options)(history, { ...query, host, isSwitched })
-
-      // A switch costs the server a segment, and waits in vain if the repository accepts no writes.
-      const stored = await read()
-      const { walSource = '' } = stored
-      const isStored = stored.windows.some(
-        ({ endsAtCommit, completeAt }) => endsAtCommit && Date.parse(completeAt) >= Date.parse(query.time),
-      )
-      const switchedAt = new Date().toISOString()
-      if (isStored || query.switchWal === false || !(await trySwitchWal(services, walSource))) return plan(stored)
-
-      // The archive now has every commit of the live cluster.
-      const [history, live] = await Promise.all([read(), probeDatabase(options, walSource)])
-      const last = findLastWindow(history.windows)
-      if (last?.endReason !== 'last-commit' || last.systemId !== live.systemId) return plan(history)
-      last.completeAt = [last.completeAt, switchedAt].sort()[1] as string
-      return plan(history, true)
+      const { history, isSwitched } = await readCurrentHistory(services, { ...query, host })
+      return createRoutePlanner(options)(history, { ...query, host, isSwitched })
     }),
 
     /** Replays the WAL, dumps the database and removes the instance. Must run on that same host. */
@@ -98,6 +81,31 @@ export function createWalDumpActivities(services: Services) {
       })
     }),
   }
+}
+
+/** Reads the history of a database. If the stored WAL may lack commits before `time`, first makes the server send them. */
+export async function readCurrentHistory(
+  services: Services,
+  query: MomentQuery,
+): Promise<{ history: RecoveryHistory; isSwitched?: true }> {
+  const options = toCollectorOptions(services)
+  const read = () => readHistory(options, query.source, query)
+
+  // A switch costs the server a segment, and waits in vain if the repository accepts no writes.
+  const stored = await read()
+  const { walSource = '' } = stored
+  const isStored = stored.windows.some(
+    ({ endsAtCommit, completeAt }) => endsAtCommit && Date.parse(completeAt) >= Date.parse(query.time),
+  )
+  const switchedAt = new Date().toISOString()
+  if (isStored || query.switchWal === false || !(await trySwitchWal(services, walSource))) return { history: stored }
+
+  // The archive now has every commit of the live cluster.
+  const [history, live] = await Promise.all([read(), probeDatabase(options, walSource)])
+  const last = findLastWindow(history.windows)
+  if (last?.endReason !== 'last-commit' || last.systemId !== live.systemId) return { history }
+  last.completeAt = [last.completeAt, switchedAt].sort()[1] as string
+  return { history, isSwitched: true }
 }
 
 async function replayAndDump(services: Services, job: ReplayJob & AttemptContext, request: DumpRequest) {

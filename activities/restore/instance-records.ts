@@ -94,8 +94,9 @@ export function recordUnfinishedInstance(
   source: string,
   recoveryPoint: string,
   dir: string,
+  expiry: string = DEFAULT_INSTANCE_EXPIRY,
 ) {
-  const times = { createdAt: new Date().toISOString(), expiresAt: addToNow(DEFAULT_INSTANCE_EXPIRY) }
+  const times = { createdAt: new Date().toISOString(), expiresAt: addToNow(expiry) }
   const origin = { source, host, recoveryPoint, unfinishedRunId: runId }
   return writeInstanceRecord({ ...origin, ...times, instance: basename(dir), dir, connect: '', serverNames: [] })
 }

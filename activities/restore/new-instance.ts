@@ -10,12 +10,13 @@ import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { type InPlaceRequest, requireRevertSupport } from '../../src/drivers/source.ts'
+import type { TransactionStates } from '../../src/restore/tables/transaction-losses.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { withAttemptInstance } from './instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
-import { limitRestoredRows, type RowRequest, saveRevertedValues } from './table-rows.ts'
+import { limitRestoredRows, type RowRequest, saveLaterChanges } from './table-rows.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 
 /** Requests that a restore replays the WAL after its recovery point, up to a target. */
@@ -37,6 +38,8 @@ export interface NewInstanceInput extends RecoveryPointRef, RowRequest {
   /** The person who requested the restore. */
   owner?: string
   replay?: ReplayRequest
+  /** Set if the recovery point is the state just before a transaction, which is to be undone. */
+  states?: TransactionStates
 }
 
 /**
@@ -55,7 +58,7 @@ export async function restoreToNewInstance(
     dir: baseDir,
   }: Required<InPlaceRequest> & { context: AttemptContext },
 ): Promise<RestoreReport> {
-  const { source, id, replay, owner, where, revert } = input
+  const { source, id, replay, owner, where, revert, states } = input
   const { host, signal } = context
   const { tables, into } = requested
   const driver = await services.repositoryDriver(source, host, input.repository)
@@ -65,7 +68,7 @@ export async function restoreToNewInstance(
   const options = { ...requested }
   const relatedTables =
     tables && input.relatedTables !== false && !revert
-      ? await listRelatedTables(services, manifest, tables, signal)
+      ? (states?.related ?? (await listRelatedTables(services, manifest, tables, signal)))
       : []
   if (tables) options.tables = [...tables, ...relatedTables]
   if (into !== undefined && !driver.isIntoName) options.into = await resolveRestorePath(services.config, into)
@@ -91,7 +94,8 @@ export async function restoreToNewInstance(
     const dataTime = replay
       ? (replay.target.time ?? stoppedAt?.time)
       : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
-    const origin = { source, recoveryPoint: id, dataTime }
+    const recoveryPoint = states ? `the state before transaction ${states.candidate.xid}` : id
+    const origin = { source, recoveryPoint, dataTime }
     const preview = await prepareCopyBack(services, {
       ...origin,
       instance,
@@ -100,7 +104,7 @@ export async function restoreToNewInstance(
       relatedTables,
       where,
       omittedRows: await limit?.countOmittedRows(connection),
-      revert: revert && tables && (await saveRevertedValues(services, { ...input, tables }, manifest, target, signal)),
+      ...(tables && (await saveLaterChanges(services, { ...input, tables }, manifest, target, signal))),
       signal,
     })
     const notes = [...(restored.notes ?? []), ...(preview.notes ?? []), ...listPodNotes()]
@@ -112,7 +116,7 @@ export async function restoreToNewInstance(
     const expiresAt = await recordInstance(services, target, {
       source,
       host,
-      recoveryPoint: id,
+      recoveryPoint,
       owner,
       destination,
       recoveredTo,

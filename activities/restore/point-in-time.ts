@@ -77,7 +77,12 @@ export function createPitrActivities(services: Services) {
      */
     async listInstanceHosts({ source }: { source: string }) {
       const hosts = listSourceHosts(services.config, source)
-      return { hosts: hosts.length > 0 ? hosts : await listDataWorkers(services.client) }
+      const own = hosts.length > 0 ? hosts : await listDataWorkers(services.client)
+
+      // A transaction is undone on the host that can read the WAL.
+      const { walSource = '' } = getTraits(getSourceConfig(services.config, source))
+      const ofWal = services.config.sources[walSource] ? listSourceHosts(services.config, walSource) : []
+      return { hosts: [...new Set([...own, ...ofWal])] }
     },
 
     /**

@@ -29,6 +29,7 @@ import {
 } from '../runtime/services.ts'
 import { recordTimeline } from './record-timeline.ts'
 import { createSearchActivities } from './table-rows.ts'
+import { createUndoActivities } from './undo.ts'
 import { createWalDumpActivities } from './dump-from-wal.ts'
 import { findEmptiedTables } from '../../src/core/points/omissions.ts'
 import type { Omission } from '../../src/core/records/schemas.ts'
@@ -68,6 +69,7 @@ export function createRestoreActivities(services: Services) {
     ...createPreviewActivities(services),
     ...createSearchActivities(services),
     ...createServerActivities(services),
+    ...createUndoActivities(services),
     ...createWalDumpActivities(services),
 
     /**

@@ -13,6 +13,8 @@ import { isProposable, readTableHistories } from '../../src/repository/catalog/t
 import { createPointLister } from '../../src/restore/source-repositories.ts'
 import { createLiveRowFilter } from '../../src/restore/tables/diff-backups.ts'
 import { type LossQuery, prepareRevert, searchBackups } from '../../src/restore/tables/search-backups.ts'
+import type { CopyTablesOptions } from '../../src/restore/tables/copy-tables.ts'
+import { saveTransactionLosses, type TransactionStates } from '../../src/restore/tables/transaction-losses.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceRepositories, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
@@ -96,20 +98,30 @@ const toLossQuery = (
   openPoint: (id) => openRecoveryPoint(services, { source, id, repository }, signal),
 })
 
-/** Saves the values that changed between the restored backup and the next one. Without one, the live table serves. */
-export async function saveRevertedValues(
+/**
+ * Saves what changed after the restored state: in the transaction of `states`, or else up to the next backup. Without
+ * one, the live table serves. Missing rows need no second state, unless they are to be those of one transaction.
+ */
+export async function saveLaterChanges(
   services: Services,
-  request: TableRequest,
+  { states, ...request }: TableRequest & { states?: TransactionStates },
   restored: Manifest,
   instance: RunningInstance,
   signal: AbortSignal,
-) {
+): Promise<Pick<CopyTablesOptions, 'revert' | 'undo' | 'removedRows'>> {
+  const query = toLossQuery(services, request, instance, signal)
+  if (!request.revert) return states ? saveTransactionLosses(query, request.tables, states) : {}
+  if (states) {
+    const revert = await prepareRevert(query, { from: request, to: { id: states.after } })
+    return { revert: { ...revert, xid: states.candidate.xid }, undo: states.candidate }
+  }
+
   const { points } = await listCandidates(services, request)
   const to = points.find(
     ({ createdAt, counts }) =>
       Date.parse(createdAt) > Date.parse(getHistoryTime(restored)) && counts?.['rows'] !== undefined,
   )
-  return prepareRevert(toLossQuery(services, request, instance, signal), { from: request, to })
+  return { revert: await prepareRevert(query, { from: request, to }) }
 }
 
 /** Creates the activity that searches the backups of a source. */

@@ -23,13 +23,23 @@ import type { Services } from './services.ts'
 const log = logger('worker')
 
 /** The activities whose result gets the worker's name as `host`, because later steps need the same machine. */
-const LOCATED_ACTIVITIES = ['snapshot', 'dumpFromWal', 'stageRestore', 'findInstance', 'findBackups', 'planMigration']
+const LOCATED_ACTIVITIES = [
+  'snapshot',
+  'dumpFromWal',
+  'undoTransaction',
+  'stageRestore',
+  'findInstance',
+  'findBackups',
+  'planMigration',
+]
 const BACKUP_ACTIVITIES = ['snapshot', 'dump', 'removeSnapshot']
 const JOURNALED_ACTIVITIES = [
   ...BACKUP_ACTIVITIES,
   'verifyPoint',
   'replayWal',
   'searchBackups',
+  'undoTransaction',
+  'findEarlierMistake',
   'dumpFromWal',
   'stageRestore',
   'commitRestore',

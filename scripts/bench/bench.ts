@@ -20,7 +20,7 @@ export interface Bench {
    * checkout.
    */
   command?: string
-  /** The path of the `holdfast` command of an earlier build, which `repair` and the `speed` benchmarks compare with. */
+  /** The path of the `holdfast` command of an earlier build, which `repair`, `undo` and `speed-*` compare with. */
   baseline?: string
   cores: number
   add(row: BenchRow): void

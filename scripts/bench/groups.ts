@@ -20,6 +20,7 @@ import { benchTables } from './tables.ts'
 import { benchTenants } from './tenants.ts'
 import { benchWarmStandby } from './warm-standby.ts'
 import { benchRepair, REPAIR_PARTS } from './repair.ts'
+import { benchUndo, UNDO_PARTS } from './undo.ts'
 import { benchWal } from './wal.ts'
 import { benchYear } from './year.ts'
 import { benchGrowth } from './growth.ts'
@@ -53,6 +54,7 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: DAY_PARTS, run: benchDay },
   { parts: ['warm-standby'], run: benchWarmStandby },
   { parts: REPAIR_PARTS, run: benchRepair },
+  { parts: UNDO_PARTS, run: benchUndo },
   { parts: ['wal'], run: benchWal },
   { parts: ['year'], run: benchYear },
   { parts: ['growth'], run: benchGrowth },

@@ -13,7 +13,14 @@ import { postponeNightlySchedules } from './config-text.ts'
 import { emptyReport, findUnmetExpectations, formatSteps } from './report.ts'
 import type { QuickstartSession } from './session.ts'
 import { createCleanup, type Stack, startStack } from './stack.ts'
-import { applySchedules, backupSources, loadData, recoverFromMistake, verifyBackups } from './steps-backup.ts'
+import {
+  applySchedules,
+  backupSources,
+  loadData,
+  recoverFromMistake,
+  undoTransaction,
+  verifyBackups,
+} from './steps-backup.ts'
 import { failBack } from './steps-failback.ts'
 import { crashAndFailOver } from './steps-failover.ts'
 import { finishRehearsal, startRehearsal } from './steps-rehearsal.ts'
@@ -32,6 +39,7 @@ const STEPS: { name: string; act: (session: QuickstartSession) => Promise<string
   { name: 'backup', act: backupSources },
   { name: 'verifyRestore', act: verifyBackups },
   { name: 'pointInTimeRecovery', act: recoverFromMistake },
+  { name: 'undo', act: undoTransaction },
   { name: 'rehearsal', act: finishRehearsal },
   { name: 'failover', act: crashAndFailOver },
   { name: 'failback', act: failBack },
@@ -200,7 +208,10 @@ async function runSteps({
       samples: all ? Object.entries(SAMPLES) : [],
       // Without bundles, each backup and restore sends a request for each of more than a thousand small files.
       pgbackrestSettings: { 'repo1-bundle': 'y' },
-      adjust: postponeNightlySchedules,
+      adjust(config) {
+        postponeNightlySchedules(config)
+        config.sources['shop-logical'] = { ...config.sources['shop-logical'], walSource: 'shop' }
+      },
     })
     session = {
       stack,

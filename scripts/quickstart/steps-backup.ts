@@ -1,7 +1,8 @@
 /**
- * Quickstart steps 2 to 6: load data, apply schedules, take and verify two backups, and recover from an operator
- * mistake.
+ * Quickstart steps 2 to 7: load data, apply schedules, take and verify two backups, and recover from operator
+ * mistakes.
  */
+import { describeCandidate } from '../../src/contract/undo.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
 import { run } from '../../src/util/process/run.ts'
@@ -146,4 +147,22 @@ export async function recoverFromMistake(session: QuickstartSession): Promise<st
     throw new Error(`the live database has ${restoredRows} of ${expected} rows after the copy-back`)
   await runWorkflow(session, 'discardInstance', { source: 'shop', instance: report.instance })
   return `${found} of ${expected} rows recovered, WAL replay stopped at ${session.report.pitr.stoppedAt}`
+}
+
+/** Deletes rows that no dump has, and brings them back without a time. A deliberate deletion stays. */
+export async function undoTransaction(session: QuickstartSession): Promise<string> {
+  const { primary } = session
+  const request = { source: 'shop-logical', tables: ['public.pgbench_tellers'], requestedBy: 'quickstart' }
+  await primary.query('insert into pgbench_tellers (tid, bid, tbalance) select -n, 1, 0 from generate_series(1, 892) n')
+  await primary.query('delete from pgbench_tellers where tid < -1')
+  await primary.query('delete from pgbench_tellers where tid = -1')
+
+  session.say(`deleted new rows; holdfast restore ${request.source} --table ${request.tables[0]}`)
+  const { undo, instance, warnings = [] } = await runWorkflow(session, 'restore', request)
+  if (!undo) throw new Error(`the transaction was not found: ${warnings.map(formatWarning).join('; ')}`)
+  await runWorkflow(session, 'copyBack', { ...request, instance })
+  const { length } = await primary.query('select from pgbench_tellers where tid < 0')
+  if (length !== undo.deleted) throw new Error(`${length} of ${undo.deleted} rows came back`)
+  await runWorkflow(session, 'discardInstance', { source: request.source, instance })
+  return `${describeCandidate(undo)}; exactly those are back`
 }

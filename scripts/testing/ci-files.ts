@@ -31,6 +31,7 @@ const DATA_LOSS_GUARDS = [
   'drivers/postgres-logical/postgres-user-names',
   'e2e/skip-damaged',
   'e2e/total-loss',
+  'e2e/undo-transaction',
   'workflows/backup-cases',
   'workflows/locks',
   'workflows/replicas',

@@ -39,6 +39,8 @@ const LONG_ACTIVITIES = [
   'replayWal',
   'verifyInstance',
   'searchBackups',
+  'undoTransaction',
+  'findEarlierMistake',
   'stageRestore',
   'rotateKeys',
   'snapshot',

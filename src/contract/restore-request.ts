@@ -38,6 +38,11 @@ function buildFields() {
     target: pitrTarget
       .optional()
       .describe('where the replay stops; without WAL, a time selects the last backup before it'),
+    undo: z
+      .string()
+      .regex(/^\d{1,19}$/, 'write the number of a transaction, like 7431; holdfast point history lists them')
+      .optional()
+      .describe('with walSource: the ID of the transaction to undo in `tables`; by default, the one that stands out'),
     switchWal: z
       .boolean()
       .optional()
@@ -146,6 +151,7 @@ const EXCLUSIONS: [RestoreField[], RestoreField[], string?][] = [
     ['tables'],
     ': the restore prints the command that copies the table into the live database',
   ],
+  [['undo'], ['recoveryPoint', 'target.time', 'target']],
   [
     PLANNED_FIELDS,
     POINT_FIRST_FIELDS,
@@ -158,6 +164,7 @@ const REQUIREMENTS: [RestoreField, RestoreField[]][] = [
   ['relatedTables', ['tables']],
   ['where', ['tables']],
   ['revert', ['tables']],
+  ['undo', ['tables']],
   ['allRows', ['tables']],
   ['confirm', ['inPlace', 'server']],
   ['safetyBackup', ['inPlace', 'server']],
@@ -237,6 +244,7 @@ const COMMAND_OPTIONS: Partial<Record<RestoreField, string>> = {
   relatedTables: '--no-related-tables',
   where: '--where',
   revert: '--revert',
+  undo: '--undo',
   allRows: '--all-rows',
   into: '--into',
   roles: '--role',
@@ -278,6 +286,6 @@ export function formatRestoreCommand(
       ? option
       : [value].flat().map((item) => `${option}${separator}${quoteShellArg(String(item))}`)
   })
-  const isChosenByTime = request.recoveryPoint === 'latest' && used.has('target.time')
+  const isChosenByTime = request.recoveryPoint === 'latest' && (used.has('target.time') || used.has('undo'))
   return ['holdfast restore', request.source, ...(isChosenByTime ? [] : [request.recoveryPoint]), ...words].join(' ')
 }

@@ -1,4 +1,5 @@
 /** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
+import type { UndoneTransaction } from './undo.ts'
 import type { PointKind } from '../core/points/ids.ts'
 import type { RecoveryMeasurement } from '../core/measurement.ts'
 import type { Omission, VerificationDepth } from '../core/records/schemas.ts'
@@ -140,6 +141,10 @@ interface InstanceReport extends LostDependents {
   dataTime?: string
   /** The SQL names of the columns that a copy-back would revert. */
   revert?: string[]
+  /** Set if the instance has the state just before this transaction. `id` is then no stored recovery point. */
+  undo?: UndoneTransaction
+  /** The time (ISO 8601) after which rows may have been written and lost that the preview cannot count. */
+  unknownAfter?: string
   /** The tables and partitions of which only the rows that the repair needs were loaded. */
   partialTables?: string[]
   /** The folder on the worker that has sample rows. The rows themselves are never part of a result. */
@@ -223,6 +228,8 @@ export interface CopyBackResult extends LostDependents {
   createdDependents?: string[]
   /** True if the copy-back changed a table of the application, or its dependent objects. */
   isRepair?: true
+  /** As in the report of the restore. */
+  unknownAfter?: string
   /** The ID of the backup before a revert. */
   safetyBackup?: string
   /** The ID of the backup after the repair. Absent if it failed or still runs. */

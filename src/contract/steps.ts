@@ -38,6 +38,7 @@ const STEP_TITLES = {
 
   // Restores and migrations
   dumpFromWal: "Recover the database from its server's WAL",
+  undoTransaction: 'Find the mistake in the WAL',
   searchBackups: 'Search the backups for the loss',
   checkRequest: 'Check the request',
   checkObjects: 'Check the stored objects',

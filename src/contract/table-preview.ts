@@ -17,15 +17,34 @@ export const hasPreview = ({ counts, changes }: Omit<RestoredTable, 'copyBack'>)
 export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
   tables.filter((table) => hasPreview(table) && !table.isUnchanged).map(({ name }) => name)
 
-/** Returns the headings, followed by the cells of each table. The numbers are rows. */
-export function tabulatePreview(tables: readonly Omit<RestoredTable, 'copyBack'>[], isRevert: boolean): string[][] {
-  const outcome = isRevert ? ['Changed', 'Change back', 'Stay changed'] : ['Lost', 'Come back', 'Stay lost']
+/**
+ * Returns the headings, followed by the cells of each table. The numbers are rows. Unless one transaction is undone, the
+ * mistake may also have hit rows that are newer than the restored state.
+ */
+export function tabulatePreview(
+  tables: readonly Omit<RestoredTable, 'copyBack'>[],
+  { revert, undo }: { revert?: object; undo?: object },
+): string[][] {
+  const outcome = revert ? ['Changed', 'Change back', 'Stay changed'] : ['Lost', 'Come back', 'Stay lost']
+  const format = (rows: number | undefined) => rows?.toLocaleString('en') ?? '-'
+  const formatRest = (rows: number) => (undo ? format(rows) : rows > 0 ? `${format(rows)} + unknown` : 'unknown')
   const cells = tables.map(({ name, rows, counts, lostWith }) => {
-    const numbers = [rows, counts?.lost, counts?.restored, counts && counts.lost - counts.restored, counts?.edited]
     const label = lostWith === undefined ? name : `${name} (with ${lostWith})`
-    return [printable(label), ...numbers.map((number) => number?.toLocaleString('en') ?? '-')]
+    const rest = counts ? formatRest(counts.lost - counts.restored) : '-'
+    return [printable(label), ...[rows, counts?.lost, counts?.restored].map(format), rest, format(counts?.edited)]
   })
-  return [['Table', 'In the backup', ...outcome, 'Edited since'], ...cells]
+  return [['Table', undo ? 'Rows before' : 'In the backup', ...outcome, 'Edited since'], ...cells]
+}
+
+/** Says what a repair from a state of the time `unknownAfter` cannot know. Empty without that time. */
+export function describeUnknownRows({ unknownAfter }: { unknownAfter?: string }, hasNothing = false): string[] {
+  if (unknownAfter === undefined) return []
+  return [
+    `Rows that were written after ${unknownAfter} cannot be repaired from this state. How many of them the mistake has hit is unknown.`,
+    ...(hasNothing
+      ? ['If older data is lost, this state is from after the loss: choose an earlier time or recovery point.']
+      : []),
+  ]
 }
 
 /** Returns the sentences about single tables that the numbers do not show. */
@@ -39,5 +58,10 @@ export const listPreviewTriggers = (tables: readonly Omit<RestoredTable, 'copyBa
     .flatMap(({ name, triggers = [] }) => (triggers.length > 0 ? printable(`${triggers.join(', ')} on ${name}`) : []))
 
 /** Says which edits a revert undoes. `after` is the second recovery point, or undefined for the live table. */
-export const describeRevert = (before: string, { columns, after }: { columns: string[]; after?: string }): string =>
-  `Every edit of ${printable(columns.join(', '))} between ${before} and ${after ?? 'the first preview'} is reverted, even if it was intended. Later edits stay.`
+export const describeRevert = (
+  before: string,
+  { columns, after, xid }: { columns: string[]; after?: string; xid?: number },
+): string =>
+  xid
+    ? `Only the values of ${printable(columns.join(', '))} that transaction ${xid} wrote are reverted. Earlier and later edits stay.`
+    : `Every edit of ${printable(columns.join(', '))} between ${before} and ${after ?? 'the first preview'} is reverted, even if it was intended. Later edits stay.`

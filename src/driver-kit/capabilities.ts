@@ -9,7 +9,7 @@ import type { DriverContext } from '../core/progress.ts'
 import type { Manifest, VerificationCheck } from '../core/records/schemas.ts'
 import type { ArtifactSink } from '../repository/stream/artifact-sink.ts'
 import type { ArchivedWalFile } from '../repository/wal/list.ts'
-import type { BackupRequest, Job, ReplayStopTarget, SnapshotHandle, SourceContext } from './job.ts'
+import type { BackupRequest, Job, ReplayStopTarget, RestoreJob, SnapshotHandle, SourceContext } from './job.ts'
 import type { BackupOutput } from '../core/records/driver-results.ts'
 import type { WalPrunePlan } from '../core/wal/wal-retention.ts'
 import type { Warning } from '../core/warnings.ts'
@@ -112,6 +112,13 @@ export interface PointInTime<C> {
    * Throws if the server cannot be reached.
    */
   findServerProblems?(source: SourceContext<C>, request: ServerProbeRequest): Promise<ServerProblem[]>
+  /** Opens the archived WAL that follows the base backup `manifest`. Its downloads go to the new directory `dir`. */
+  openRecords?(
+    source: SourceContext<C>,
+    request: DriverContext & { manifest: Manifest; timeline: number; dir: string },
+  ): Promise<WalRecordReader>
+  /** Replays the WAL up to a commit and then past it, in a temporary instance. The caller must destroy `dir`. */
+  replayCommit?(source: SourceContext<C>, request: CommitReplayRequest): Promise<void>
   /** Streams the live server's WAL until the server stops. Throws if the connection or the store fails. */
   streamWal?(source: SourceContext<C>, request: WalStreamRequest): Promise<void>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
@@ -131,6 +138,40 @@ export interface PointInTime<C> {
    * the reason.
    */
   pruneWal?(source: SourceContext<C>, retention: WalRetentionRequest): Promise<ArchiveExpiry>
+}
+
+/** Unbroken WAL of one timeline and its ancestors. `first` and `last` are the numbers of its segments. */
+export interface WalRecordReader {
+  segmentBytes: number
+  first: number
+  last: number
+  nameOf(segment: number): string
+  /**
+   * Passes the lines of pg_waldump for the records that start in these segments, in order. Lines of other resource
+   * managers may be among them. Returns false if a segment is missing, and throws INTEGRITY if it is unreadable.
+   */
+  readRecords(
+    segments: { first: number; last: number },
+    managers: readonly string[],
+    onLines: (lines: string[]) => Promise<void> | void,
+  ): Promise<boolean>
+}
+
+/** A replay of one database to both sides of a commit. Each connection string leads to the database `template1`. */
+export interface CommitReplayRequest
+  extends DriverContext,
+    Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'dir'> {
+  /** The start of the commit record. */
+  lsn: string
+  timeline: number
+  /** If set, the files of other databases may be left out. `bytes` estimates the size of this one. */
+  onlyDatabase?: { oid: number; bytes: number }
+  /**
+   * Reads the state before the commit. The instance is read-only, and has the locks of the open transactions.
+   * `promoteCopy` starts a copy without either limit.
+   */
+  readBefore(connection: string, promoteCopy: () => Promise<string>): Promise<void>
+  readAfter(connection: string): Promise<void>
 }
 
 /**

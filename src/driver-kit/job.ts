@@ -173,6 +173,8 @@ export interface BackupRequest {
   readPrevious?(filter?: (point: PointSummary) => boolean): Promise<Manifest | undefined>
   /** Set if the backup reads a restored copy. This backup of the original server has the settings to record. */
   original?: { manifest: Manifest; artifacts: ArtifactSource }
+  /** With `original`: the OIDs of the only tables whose rows are needed. Such a dump must never be published. */
+  rowsOf?: readonly number[]
   /** The snapshot to upload, as returned by `Snapshots.create`. Absent if the driver takes no snapshots. */
   snapshot?: SnapshotHandle
   /**

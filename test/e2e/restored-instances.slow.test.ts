@@ -91,7 +91,7 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
   it('has the tables that lost rows by cascade, and a copy-back without them ends as degraded', async () => {
     await cluster.query('delete from invoices where id <= 100', 'shop')
     const { stdout } = await cli('restore', 'shop', '--table', 'invoices', '--by', 'ana')
-    expect(stdout).toMatch(/^public.lines \(with public.invoices\) +600 +300 +300 +0 /m)
+    expect(stdout).toMatch(/^public.lines \(with public.invoices\) +600 +300 +300 +unknown /m)
     const [, instance = ''] = /copy-back shop (\S+) --table public.invoices --table public.lines\n/.exec(stdout) ?? []
     record = await findRecord(instance)
     expect(await queryRows(connection(), 'table public.other')).toEqual([])

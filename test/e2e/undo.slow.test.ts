@@ -43,7 +43,7 @@ it("finds one user's rows three backups later, and brings back only those", SLOW
   const request = ['restore', 'shop', '--table', 'contacts', '--where', 'owner = 7']
   const { code, stdout } = await cli(...request)
   expect([code, stdout]).toEqual([0, expect.stringContaining(`${good} was chosen`)])
-  expect(stdout).toMatch(/^public.contacts +23,999 +64 +59 +5 +0\npublic.alarms .* +47,998 +128 +118 +10 /m)
+  expect(stdout).toMatch(/^public.contacts +23,999 +64 +59 +5 \+ unknown +0\npublic.alarms .* +47,998 +128 +118 +10 /m)
   expect(stdout).toContain('private-')
   expect(await cli(...parseCommand(stdout), '--yes')).toMatchObject({ code: 0 })
   expect([await count('contacts where owner = 7'), await count('contacts where id < 8')]).toEqual([59, 1])
@@ -74,7 +74,7 @@ it('loads only the differing rows of a large table, unless all are requested', S
 
 it('reverts an UPDATE after a confirmation and a safety backup, and keeps later edits', SLOW, async () => {
   const { stdout } = await cli('restore', 'shop', '--table', 'orders', '--revert', 'note')
-  expect(stdout).toMatch(/^public.orders +1,000 +1,000 +997 +3 +3$/m)
+  expect(stdout).toMatch(/^public.orders +1,000 +1,000 +997 +3 \+ unknown +3$/m)
   expect(stdout).toContain('The backup lacks 1 newer row')
   const command = parseCommand(stdout)
   expect((await cli(...command, '--yes')).stderr).toContain('--yes does not confirm a revert')

@@ -66,7 +66,8 @@ export async function openContinuous({
           .exec(manual)?.[1]
           ?.replace('10GB', `${16 * segmentMb}MB`)
           .split('\n') ?? []
-      for (const statement of [...statements, 'select pg_reload_conf()']) await cluster.query(statement)
+      const needed = statements.filter((line) => !line.endsWith(`leave this out on PostgreSQL ${version}`))
+      for (const statement of [...needed, 'select pg_reload_conf()']) await cluster.query(statement)
       const tryInit = () => init().then((result) => result.code === 0 && result)
       const initialized = await until(tryInit, { timeoutMs: 60_000, label: 'init to accept the server' })
       await postponeInitSchedules(file)

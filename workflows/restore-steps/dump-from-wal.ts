@@ -100,7 +100,8 @@ async function chooseDefault({ run, request, host }: RestoreJob, now: string): P
   if (route.kind === 'fallback') return void run.warn('wal-missing', route.warning)
   if (route.kind === 'dump') {
     const { newerWal } = route
-    const note = newerWal && describeNewerWal(newerWal, format({ time: newerWal.lastCommit }))
+    // A table restore has searched that WAL already.
+    const note = newerWal && !request.tables && describeNewerWal(newerWal, format({ time: newerWal.lastCommit }))
     if (note && !run.notes.includes(note)) run.notes.push(note)
     return undefined
   }

@@ -1,5 +1,7 @@
 /** Runs the restore sequence in a workflow: under the locks of the source, with activities as its steps. */
 import { isLiveDestination, type RestoreSteps, runRestoreSequence } from '../../src/contract/restore-sequence.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
+import type { RecoveryMeasurement } from '../../src/core/measurement.ts'
 import { isTemporaryRepository } from '../../src/contract/wal-recovery.ts'
 import { prepareStandbyForRestore } from '../failover-steps/standby-during-restore.ts'
 import { withLocksAndRetrieval } from '../lib/await-retrieval.ts'
@@ -21,6 +23,12 @@ import {
   type StagingArea,
 } from './stage-and-commit.ts'
 import { preparePatroniForRestore } from './patroni.ts'
+import { undoTransaction, warnIfTimeIsLate } from './undo.ts'
+
+interface RestoreOutcome {
+  point: RestorePoint
+  report: RestoreReport & { measurement: RecoveryMeasurement }
+}
 
 /** Runs a restore. Returns its report and its recovery point. The warnings and notes are in `run`. */
 export function executeRestore(run: Run, request: RestoreRequest) {
@@ -41,8 +49,10 @@ export function executeRestore(run: Run, request: RestoreRequest) {
   return withLocksAndRetrieval(
     run,
     { ...lock, resources, beforeWait },
-    async (recoveryPoint = request.recoveryPoint) => {
+    async (recoveryPoint = request.recoveryPoint): Promise<RestoreOutcome> => {
       const job = await resolveRestoreJob(run, { ...request, recoveryPoint })
+      const undone = await undoTransaction(job)
+      if (undone) return { point: { source, id: undone.id, isFixed: true }, report: undone }
       if (destination.kind !== 'in-place' || job.group === undefined) return runSteps(job)
       return withLocks(run, { ...lock, resources: [`group/${job.group}`] }, () => runSteps(job))
     },
@@ -121,6 +131,7 @@ async function runSteps(job: RestoreJob) {
       }),
   }
   const { point, staged, committed } = await runRestoreSequence(destination, steps)
+  await warnIfTimeIsLate(job, staged.report)
 
   // The host matters only to the user of a new instance.
   const { replacedAt, ...result } = { ...staged.report, ...committed }

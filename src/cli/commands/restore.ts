@@ -93,6 +93,7 @@ export function addRestoreCommands(program: CliCommand): void {
       'prepare to put the old values of this column of --table back; repeatable',
       collectRepeated,
     )
+    .option('--undo <xid>', 'undo this transaction in --table (default, with WAL: the one that stands out)')
     .option('--all-rows', 'also load the rows of a large --table that the live table still has')
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option(

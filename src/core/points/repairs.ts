@@ -54,12 +54,17 @@ export function findReplacedPoints(points: readonly PointSummary[]): Map<PointSu
   )
 }
 
+const REMEMBERED_REPAIRS = 10
+
 /**
  * Returns the repairs that a new manifest must repeat, so that a replaced recovery point keeps its mark for as long as
- * it exists.
+ * it exists, and so that a search of the WAL recognizes the last copy-backs.
  */
 export function listRepairsToCarry(points: readonly PointSummary[]): Repair[] | undefined {
-  const repairs = listRepairs(points).filter((repair) => points.some((point) => isReplacedBy(point, repair)))
+  const repairs = listRepairs(points).filter(
+    (repair, index) =>
+      (repair.xid !== undefined && index < REMEMBERED_REPAIRS) || points.some((point) => isReplacedBy(point, repair)),
+  )
   return repairs.length > 0 ? repairs : undefined
 }
 

@@ -10,7 +10,7 @@ import { POINT_KINDS } from '../points/ids.ts'
 import type { VerificationDepth } from '../points/verification-depths.ts'
 import type { WalReplay } from '../wal/wal-replay.ts'
 import type { WarningId } from '../warnings.ts'
-import { type ListedTableChange, rowCountersSchema, writeHistorySchema } from './table-activity.ts'
+import { type ListedTableChange, rowCountersSchema, tableFilesSchema, writeHistorySchema } from './table-activity.ts'
 
 const bytes = z.number().int().nonnegative()
 /** A time in ISO 8601 with `Z` or a UTC offset. */
@@ -227,6 +227,10 @@ const repairSchema = z.object({
   replacesAfter: isoTime.optional(),
   /** The tables of a copy-back. */
   tables: z.array(z.string()).optional(),
+  /** The ID of the copy-back's own transaction, if the source has WAL. */
+  xid: z.number().optional(),
+  /** The transaction whose rows have come back or, with `columns`, whose values were reverted. */
+  undone: z.object({ xid: z.number(), columns: z.array(z.string()).optional() }).optional(),
 })
 /** A restore in place or a copy-back. */
 export type Repair = z.infer<typeof repairSchema>
@@ -355,6 +359,7 @@ export const manifestSchema = defineRecord('manifest', {
     snapshot: z.string().optional(),
     pages: pageReportSchema.optional(),
     counters: rowCountersSchema.optional(),
+    tableFiles: tableFilesSchema.optional(),
   }),
   content: contentSchema.optional(),
   inventory: inventorySchema.optional(),

@@ -12,6 +12,10 @@ export const rowCountersSchema = z.object({
 /** PostgreSQL's cumulative statistics just before the snapshot of a dump. */
 export type RowCounters = z.infer<typeof rowCountersSchema>
 
+export const tableFilesSchema = z.record(z.string(), z.tuple([z.number(), z.number(), z.number()]))
+/** The OID of each table, its file node and the OID of its parent. 0 stands for no file, or for no parent. */
+export type TableFiles = z.infer<typeof tableFilesSchema>
+
 const writeSampleSchema = z.object({
   table: z.string(),
   kind: z.enum(['deleted', 'updated']),

@@ -65,7 +65,13 @@ import {
 import { ParallelStartError, planTableGroups, startParallelDump } from './dump/parallel-dump.ts'
 import { severalServersError, translateDumpError } from './dump/pg-dump-errors.ts'
 import { planPages } from './pages/plan-pages.ts'
-import { addDescendants, isSelected, resolveSelection, type SourceRelation } from './dump/resolve-selection.ts'
+import {
+  addDescendants,
+  isSelected,
+  limitRows,
+  resolveSelection,
+  type SourceRelation,
+} from './dump/resolve-selection.ts'
 import {
   asSchemaChange,
   readLockedColumns,
@@ -76,6 +82,7 @@ import {
   withoutLockQueue,
 } from './dump/table-locks.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
+import { readTableFiles } from '../../postgres/backup/table-files.ts'
 import { readRowCounters, selectRowCounters } from '../../postgres/backup/row-counters.ts'
 
 /**
@@ -131,7 +138,7 @@ export async function backUpDatabase(
   const folder = join(root, `holdfast-dump-${job.source}-${runName}`)
   const stopKeepAlive = keepDirAlive(folder)
   try {
-    let { jobs } = config
+    let jobs = request.rowsOf ? 1 : config.jobs
     let pagesObstacle: string | undefined
     for (let snapshots = 1; ; snapshots += 1) {
       try {
@@ -187,7 +194,7 @@ async function backUpSnapshot(
   const signal = AbortSignal.any([backup.signal, failed.signal])
   const omissions = createOmissions()
   const { binDir } = await resolveDumpPrograms(config, monitor)
-  const { info, settings, position, standby, counters } = await readServerState(monitor, backup, signal)
+  const { info, settings, position, standby, counters, tableFiles } = await readServerState(monitor, backup, signal)
 
   return withReaders(connection, { signal, applicationName }, async ({ clients: [reader], snapshot, time, lsn }) => {
     await requireOneServer([monitor, reader], connection)
@@ -195,7 +202,7 @@ async function backUpSnapshot(
     const onWarning = (warning: Warning) => {
       if (!isHarmlessWarning(warning, info)) warnings.push(warning)
     }
-    const selection = await resolveSelection(reader, config)
+    const selection = limitRows(await resolveSelection(reader, config), backup.request.rowsOf)
     if (config.tables?.length && selectsOnlyViews(selection.relations))
       warnings.push({ id: 'left-out', message: ONLY_VIEWS_WARNING })
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
@@ -289,6 +296,7 @@ async function backUpSnapshot(
         preloads: preloads?.filter((name) => !skippedExtensions.includes(name)),
         ...toHistoryFields(info, position, lsn),
         walSource: config.walSource,
+        tableFiles,
       },
     }
   })
@@ -306,8 +314,9 @@ async function readServerState(
     original: original && (await readRecordedSettings(original)),
   })
   const position = await readTimelinePosition(monitor, connection, signal)
-  const standby = info.replica ? await readStandbyDataTime(monitor, signal) : undefined
-  return { info, settings, position, standby, counters: await readRowCounters(monitor) }
+  const standby = info.replica && !original ? await readStandbyDataTime(monitor, signal) : undefined
+  const tableFiles = config.walSource === undefined ? undefined : await readTableFiles(monitor)
+  return { info, settings, position, standby, tableFiles, counters: await readRowCounters(monitor) }
 }
 
 /** The monitor's checks of locks and definitions would be worthless on another server than the snapshot's. */

@@ -22,6 +22,7 @@ import { listValidDatabases } from './invalid-databases.ts'
 import { pgbackrestEngine } from './pgbackrest/engine.ts'
 import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
+import { openRecords, replayCommit } from './replay-commit.ts'
 import { planReplayRange } from './replay-range.ts'
 import { restore } from './restore.ts'
 import { findServerProblems, readWalLibraries } from './server-problems.ts'
@@ -102,6 +103,8 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         return planReplayRange(await engine.openArchive(source, systemId).archive(systemId), from, to)
       },
       findServerProblems,
+      openRecords: (source, request) => openRecords(engine, { ...request, ...source }),
+      replayCommit: (source, request) => replayCommit(engine, { ...request, ...source }),
       ...engine.pointInTime,
     },
   }

@@ -123,6 +123,14 @@ export interface InstanceDirs {
   workDir: string
 }
 
+/** A cluster in which the tables of some databases are sparse files of zeros. Nobody may connect to those. */
+export interface ClusterPart {
+  /** The OIDs of those databases. */
+  omitted: number[]
+  /** The estimated size of the rest. */
+  bytes: number
+}
+
 /** Access to the files of one backup, and to the archive with the WAL written after that backup. */
 export interface RestorableBackup {
   archive: WalArchive
@@ -133,7 +141,7 @@ export interface RestorableBackup {
    * Restores the files of the backup into the data directory, which must be missing or empty. The caller writes the
    * recovery settings.
    */
-  restoreFiles(dirs: InstanceDirs, context: DriverContext): Promise<void>
+  restoreFiles(dirs: InstanceDirs, context: DriverContext, part?: ClusterPart): Promise<void>
   /**
    * Returns a `restore_command` that needs no worker, for a server that the operator starts after a restore in place. It
    * contains no secrets. An engine without this method needs `service`.

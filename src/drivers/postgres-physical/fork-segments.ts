@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { parseLsn, segmentName, segmentNameInHistory, segmentNumberAt } from '../../core/wal/lsns.ts'
 import { giveToPostgres } from '../../postgres/instance/isolated-instance.ts'
 import { getRequiredSettings, readControlData } from './recovery-settings.ts'
-import type { ArchivedWal } from './time-target.ts'
+import type { ArchivedWal } from './segment-reader.ts'
 
 /**
  * Puts each segment in which a timeline forks into `pg_wal`, under the name that it has on the parent timeline. Does

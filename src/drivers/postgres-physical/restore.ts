@@ -1,5 +1,5 @@
 /** Restores a physical backup to an isolated instance and replays WAL up to the target. */
-import { chmod, copyFile, rename, stat, writeFile } from 'node:fs/promises'
+import { chmod, copyFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { omissionLines, omittedNames } from '../../core/points/omissions.ts'
@@ -31,7 +31,7 @@ import { installWalRequestScript, serveWal, walRequestCommand, walRequestDir } f
 import { describeBranch, getLastReplayedSegment, isBranchAt, readBranchPoint } from './branch-point.ts'
 import { downloadBundledWal, hasBundledWal, preferBundledWal } from './bundled-wal.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import type { InstanceDirs, PhysicalEngine, RestorableBackup, WalArchive } from './engine.ts'
+import type { ClusterPart, InstanceDirs, PhysicalEngine, RestorableBackup, WalArchive } from './engine.ts'
 import { CONFIGURATION } from './external-configuration.ts'
 import { provideForkSegments } from './fork-segments.ts'
 import { installGuard, listGuardPaths } from './install-wal-guard.ts'
@@ -200,11 +200,11 @@ async function isolateCluster({ dataDir, workDir }: InstanceDirs, archive: WalAr
  * position where replay stopped, plus the directories and recovery settings that are needed to replace the live cluster
  * with this copy. Event triggers are off in the instance.
  */
-export async function restoreAndReplay(job: PhysicalRestoreJob, backup: RestorableBackup) {
+export async function restoreAndReplay(job: PhysicalRestoreJob, backup: RestorableBackup, part?: ClusterPart) {
   const { dir, manifest, stopAt } = job
   const { osUser } = job.config
   const binDir = await resolveServerBinDir(job)
-  await requireSpace(dir, manifest.sizeBytes)
+  await requireSpace(dir, part?.bytes ?? manifest.sizeBytes)
   await makeScratchFolder(dir, osUser)
   const dirs = await createInstanceDirs(dir, osUser)
   const listing = await backup.archive.archive(manifest.consistency.systemId)
@@ -212,7 +212,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   const walDir = join(dirs.workDir, 'wal')
   const bundledWalDir = plan.needsBundledWal || stopAt?.time ? walDir : undefined
   if (plan.needsBundledWal) await downloadBundledWal(job, walDir)
-  await backup.restoreFiles(dirs, job)
+  await backup.restoreFiles(dirs, job, part)
   const fetch = (wal: string, to: string) => backup.archive.archiveGet(wal, to, dirs)
   const wal = {
     ...job,
@@ -276,8 +276,28 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     }
     return position
   })
+
+  /** Starts the instance again after it was stopped in its pause, and promotes it at `stop`. */
+  const promoteAt = (stop: RecoveryStop) =>
+    serveWal(served, dirs.workDir, job.signal, async (signal) => {
+      const { dataDir } = dirs
+      const changed = { ...settings, ...recoverySettings(stop, recovery.timeline) }
+      await rm(`${dataDir}.log`, { force: true })
+      await replay({ ...job, signal }, { dataDir, binDir, connection }, changed)
+      await promoteRestoredInstance(connection, signal)
+    })
   const target: RestoredInstance = { kind: stopAt ? 'new-instance' : 'scratch', dir, connection, database }
-  return { target, stoppedAt, stoppedEarly: timeStop?.stoppedEarly, dirs, recovery, bundledWalDir, guard, setup }
+  return {
+    target,
+    stoppedAt,
+    stoppedEarly: timeStop?.stoppedEarly,
+    dirs,
+    recovery,
+    bundledWalDir,
+    guard,
+    setup,
+    promoteAt,
+  }
 }
 
 /**

@@ -6,41 +6,10 @@
  * stops right after the last transaction record (commit, abort or prepare) from before the target, because only these
  * records prove when the preceding WAL was written.
  */
-import { mkdir, open, rm, symlink } from 'node:fs/promises'
-import { join } from 'node:path'
-import { errors, hasErrorCode } from '../../core/errors.ts'
-import type { PitrBase } from '../../core/wal/pitr-plan.ts'
-import type { DriverContext } from '../../core/progress.ts'
-import {
-  formatLsn,
-  listContiguousRanges,
-  parseLsn,
-  segmentEnd,
-  segmentName,
-  segmentNameInHistory,
-  segmentNumberAt,
-  segmentNumberBefore,
-  type WalArchiveListing,
-} from '../../core/wal/lsns.ts'
+import { errors } from '../../core/errors.ts'
+import { formatLsn, parseLsn, segmentNumberAt } from '../../core/wal/lsns.ts'
 import type { ReplayStopTarget, RestoreOutput } from '../../driver-kit/job.ts'
-import { giveToPostgres, makePostgresFolder } from '../../postgres/instance/isolated-instance.ts'
-import { run } from '../../util/process/run.ts'
-
-/** The archived WAL that follows a base backup. */
-export interface ArchivedWal extends DriverContext {
-  listing: WalArchiveListing
-  timeline: number
-  base: PitrBase
-  /** Copies a segment to the path `to`. Returns false if the archive lacks the segment. */
-  fetch(wal: string, to: string): Promise<boolean>
-  /**
-   * The directory for downloaded segments. The most recent downloads remain there, so that replay does not download
-   * them again.
-   */
-  walDir: string
-  binDir: string
-  osUser?: string
-}
+import { type ArchivedWal, openSegmentReader } from './segment-reader.ts'
 
 /**
  * A commit, abort or prepare record. `lsn` is its start, and `time` is ISO 8601 in UTC with six decimals, so it sorts
@@ -67,7 +36,7 @@ export interface TimeStop extends Pick<RestoreOutput, 'stoppedEarly'> {
  * @throws INTEGRITY if pg_waldump cannot read a segment.
  */
 export async function findTimeStop(search: ArchivedWal, target: ReplayStopTarget): Promise<TimeStop> {
-  const reader = await openSegmentReader(search)
+  const reader = await openSegmentScanner(search)
   const stop = await findLastTransaction(search, reader, target)
   if (target.beforeDropOf === undefined) return stop
 
@@ -84,7 +53,7 @@ export async function findTimeStop(search: ArchivedWal, target: ReplayStopTarget
 
 async function findLastTransaction(
   search: ArchivedWal,
-  { nameOf, listRecords }: Awaited<ReturnType<typeof openSegmentReader>>,
+  { nameOf, listRecords }: Awaited<ReturnType<typeof openSegmentScanner>>,
   { time: target = '', acceptsEarlierEnd }: ReplayStopTarget,
 ): Promise<TimeStop> {
   const { listing } = search
@@ -141,130 +110,43 @@ const notReachedError = (target: string, missing: string, last: TransactionRecor
     },
   )
 
-/** Maximum total size of the downloaded segments that are kept for replay. */
-const MAX_KEPT_BYTES = 128 * 1024 * 1024
 const TRANSACTION_RECORD =
   /^rmgr: Transaction .*? lsn: (\w+\/\w+), prev \S+ desc: (?:(?:COMMIT|ABORT)(?:_PREPARED \d+:)?|PREPARE gid .*:) (\d{4}-\d\d-\d\d) ([\d:]{8}\.\d{6}) UTC/gm
 
 const DROP_RECORD = /^rmgr: Database .*? lsn: (\w+\/\w+), prev \S+ desc: DROP dir \d+\/(\d+)/gm
 
 /** Returns functions that take the number of a segment in the history of the timeline. */
-async function openSegmentReader(search: ArchivedWal) {
-  const { listing, timeline, walDir, osUser } = search
-  const { segmentBytes } = listing
-  const nameOf = (number: number) => segmentNameInHistory(number, timeline, listing)
-  const pathOf = (number: number) => join(walDir, nameOf(number))
-  // The search must not read past a gap, nor into the zeros with which a streamed, incomplete segment is padded.
-  const first = segmentNumberBefore(parseLsn(search.base.lsnStop), segmentBytes)
-  const walEnd = listContiguousRanges(timeline, listing).find(({ last }) => last.number >= first)?.endLsn ?? 0n
-  const kept: number[] = []
-  const scanned = new Map<number, TransactionRecord[]>()
-  await makePostgresFolder(walDir, osUser)
+async function openSegmentScanner(search: ArchivedWal) {
+  const { nameOf, readRecords } = await openSegmentReader(search)
+  const scanned = new Map<number, TransactionRecord[] | undefined>()
 
-  async function download(number: number): Promise<boolean> {
-    if (kept.includes(number)) return true
-    if (segmentEnd(number - 1, segmentBytes) >= walEnd) return false
-    search.signal.throwIfAborted()
+  /** Returns the records of one resource manager that match `pattern`, whose first group is the LSN. */
+  async function scan(number: number, manager: string, pattern: RegExp) {
     search.onProgress({ phase: `search ${nameOf(number)}`, parts: scanned.size })
-    if (!(await search.fetch(nameOf(number), pathOf(number)))) return false
-    await giveToPostgres(pathOf(number), osUser)
-    kept.push(number)
-    return true
+    const matches: { lsn: bigint; fields: string[] }[] = []
+    const isStored = await readRecords({ first: number, last: number }, [manager], (lines) => {
+      for (const [, lsn = '', ...fields] of lines.join('\n').matchAll(pattern))
+        matches.push({ lsn: parseLsn(lsn), fields })
+    })
+    return isStored ? matches : undefined
   }
 
   /** Returns the transaction records that start in a segment, or undefined if the archive lacks the segment. */
   async function listRecords(number: number): Promise<TransactionRecord[] | undefined> {
-    if (!scanned.has(number) && (await download(number))) {
+    if (!scanned.has(number)) {
       const matches = await scan(number, 'Transaction', TRANSACTION_RECORD)
       scanned.set(
         number,
-        matches.map(({ lsn, fields: [day, clock] }) => ({ lsn, time: `${day}T${clock}Z` })),
+        matches?.map(({ lsn, fields: [day, clock] }) => ({ lsn, time: `${day}T${clock}Z` })),
       )
     }
-    await limitKeptSegments()
     return scanned.get(number)
   }
 
   /** Returns the records that remove the files of a database, and start in a segment. */
   async function listDrops(number: number): Promise<{ lsn: bigint; oid: number }[]> {
-    const matches = (await download(number)) ? await scan(number, 'Database', DROP_RECORD) : []
-    await limitKeptSegments()
+    const matches = (await scan(number, 'Database', DROP_RECORD)) ?? []
     return matches.map(({ lsn, fields: [oid] }) => ({ lsn, oid: Number(oid) }))
   }
-
-  async function limitKeptSegments(): Promise<void> {
-    while (kept.length > Math.max(2, MAX_KEPT_BYTES / segmentBytes)) await rm(pathOf(kept.shift() as number))
-  }
-
-  /** Returns the records of one resource manager that match `pattern`, whose first group is the LSN. */
-  async function scan(number: number, manager: string, pattern: RegExp) {
-    const continued = await readContinuationBytes(pathOf(number))
-    if (continued >= segmentBytes) return []
-    const start = segmentEnd(number - 1, segmentBytes)
-    const next = segmentEnd(number, segmentBytes)
-    // The last record may continue in later segments. The margin covers their page headers.
-    const rest = (await download(number + 1)) ? await readContinuationBytes(pathOf(number + 1)) : 0
-    let end = rest === 0 ? next : next + BigInt(Math.ceil(rest * 1.03) + 64)
-    const files = new Map<string, string>()
-    for (let each = number; each <= segmentNumberBefore(end, segmentBytes); each++)
-      if (await download(each)) files.set(segmentName({ timeline, number: each }, segmentBytes), pathOf(each))
-      else end = segmentEnd(each - 1, segmentBytes)
-    if (end > walEnd) end = walEnd
-    const output = await dumpRecords(search, manager, files, start, end).catch(async (error: unknown) => {
-      if (!hasErrorCode(error, 'PROCESS_FAILED') || error.details['exitCode'] !== 1) throw error
-      // No record starts in a segment that holds only the rest of a large record, or the rest of a 24-byte WAL switch.
-      const mayBeEmpty = end < next || (continued > 0 && (continued < 24 || continued > 0.97 * segmentBytes))
-      if (mayBeEmpty && /could not find a valid record/.test(error.message)) return ''
-      throw errors.integrity(`Cannot read the archived WAL segment ${nameOf(number)}: ${error.details['stderr']}`, {
-        object: nameOf(number),
-      })
-    })
-    return [...output.matchAll(pattern)]
-      .map(([, lsn = '', ...fields]) => ({ lsn: parseLsn(lsn), fields }))
-      .filter(({ lsn }) => lsn < next)
-  }
   return { nameOf, listRecords, listDrops }
-}
-
-/**
- * Returns how many bytes of a record from an earlier segment remain at the start of a segment (`xlp_rem_len` of its
- * first page).
- */
-async function readContinuationBytes(file: string): Promise<number> {
-  const handle = await open(file)
-  const { buffer } = await handle.read(Buffer.alloc(4), 0, 4, 16).finally(() => handle.close())
-  return buffer.readUInt32LE()
-}
-
-/**
- * Runs pg_waldump on `files`, which maps link names to segments. pg_waldump reads only files that are named after one
- * timeline.
- */
-async function dumpRecords(
-  { walDir, binDir, timeline, signal }: ArchivedWal,
-  manager: string,
-  files: Map<string, string>,
-  start: bigint,
-  end: bigint,
-) {
-  const links = `${walDir}-links`
-  await mkdir(links)
-  try {
-    for (const [name, file] of files) await symlink(file, join(links, name))
-    const args = [
-      `--rmgr=${manager}`,
-      '-p',
-      links,
-      '-t',
-      String(timeline),
-      '-s',
-      formatLsn(start),
-      '-e',
-      formatLsn(end),
-    ]
-    const command = { program: join(binDir, 'pg_waldump'), args, env: { TZ: 'UTC', LC_ALL: 'C' } }
-    return (await run(command, { signal, maxOutputBytes: Number.POSITIVE_INFINITY })).stdout
-  } finally {
-    await rm(links, { recursive: true })
-  }
 }

@@ -9,7 +9,7 @@ import { longRunningEnvironment } from '../../postgres/connection/session-settin
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { HIDE_USER_CODE_SQL, IS_SAFE_TO_QUERY_SQL } from '../../postgres/privileges/user-code.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
-import type { RowChangeCounts } from './wal-scan.ts'
+import type { RowChangeCounts } from '../../postgres/replication/waldump.ts'
 
 interface LostTable {
   database: string

@@ -3,10 +3,18 @@
  */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
-import type { Readable } from 'node:stream'
 import { errors } from '../../core/errors.ts'
 import { formatLsn, parseLsn } from '../../core/wal/lsns.ts'
-import { parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
+import {
+  parseChange,
+  parseCommit,
+  parseNextXid,
+  parseRecord,
+  readLineBatches,
+  resourceManagerFilters,
+  type RowChangeCounts,
+  type WalCommit,
+} from '../../postgres/replication/waldump.ts'
 import { startChain } from '../../util/process/pipeline.ts'
 import {
   type CollectedSegments,
@@ -155,7 +163,7 @@ async function runWaldump(scan: WalScan, start: bigint): Promise<{ tally: Commit
     messages,
     program,
     ...range,
-    ...(await resourceManagerFilters(program)),
+    ...(await resourceManagerFilters(program, ['Heap', 'Heap2', 'Transaction', 'Standby'])),
   ]
   const chain = startChain([{ program: 'sh', args, env: { TZ: 'UTC', LC_ALL: 'C' } }], { signal: scan.signal })
   const tally = createTally(scan.from)
@@ -170,108 +178,6 @@ async function runWaldump(scan: WalScan, start: bigint): Promise<{ tally: Commit
   const message = (await readFile(messages, 'utf8')).trim()
   if (exit === 'exit 0' || exit === 'exit 1') return { tally, message }
   throw errors.processFailed(`pg_waldump could not read ${folder} (${exit}): ${message}`, { object: folder })
-}
-
-/** Yields lines in batches, because awaiting each line would cost more than parsing it. */
-async function* readLineBatches(stream: Readable): AsyncGenerator<string[]> {
-  stream.setEncoding('utf8')
-  let rest = ''
-  for await (const chunk of stream) {
-    const lines = (rest + (chunk as string)).split('\n')
-    rest = lines.pop() ?? ''
-    yield lines
-  }
-  if (rest) yield [rest]
-}
-
-/**
- * Returns the `-r` arguments that limit pg_waldump's output to row changes and transaction records. Returns no
- * arguments before PostgreSQL 15, whose pg_waldump accepts only one `-r` and silently ignores the others.
- */
-async function resourceManagerFilters(program: string): Promise<string[]> {
-  if (parseMajorVersion(await readProgramVersion(program)) < 15) return []
-  return ['Heap', 'Heap2', 'Transaction', 'Standby'].flatMap((name) => ['-r', name])
-}
-
-export interface WalRecord {
-  manager: string
-  xid: number
-  lsn: string
-  description: string
-}
-interface WalCommit {
-  xid: number
-  subxids: number[]
-  at: string
-  lsn: string
-}
-export interface RowChangeCounts {
-  inserts: number
-  updates: number
-  deletes: number
-}
-
-const RECORD =
-  /^rmgr: (\S+)\s+len \(rec\/tot\):\s*\d+\/\s*\d+, tx:\s*(\d+), lsn: ([0-9A-F]+\/[0-9A-F]+), prev \S+, desc: (.*)$/
-const COMMIT = /^COMMIT(?:_PREPARED (\d+):)? (\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d(?:\.\d+)?) UTC/
-const SUBXIDS = /; subxacts: ([\d ]+)/
-const RELATION = /blkref #0: rel \d+\/(\d+)\/(\d+)/
-const FLAGS = /flags:? 0x([0-9A-Fa-f]+)/
-const TUPLES = /^MULTI_INSERT(?:\+INIT)? (?:ntuples: )?(\d+)/
-
-/**
- * Flags of a DELETE record. `IS_SUPER` undoes a speculative insert after a conflict. `IS_PARTITION_MOVE` moves a row to
- * another partition.
- */
-const IS_SUPER = 0x08
-const IS_PARTITION_MOVE = 0x10
-
-export function parseRecord(line: string): WalRecord | undefined {
-  const [, manager, xid, lsn, description] = RECORD.exec(line) ?? []
-  if (!manager || !lsn || description === undefined) return undefined
-  return { manager, xid: Number(xid), lsn, description }
-}
-
-/** Parses a commit record, including the commit of a prepared transaction. pg_waldump must have run with `TZ=UTC`. */
-function parseCommit(record: WalRecord): WalCommit | undefined {
-  if (record.manager !== 'Transaction') return undefined
-  const [, prepared, day, time] = COMMIT.exec(record.description) ?? []
-  if (!day) return undefined
-  const subxids = SUBXIDS.exec(record.description)?.[1]?.trim().split(/ +/).map(Number) ?? []
-  // Build new strings. A substring keeps its whole source string in memory, which would eventually retain all of the
-  // output.
-  const at = new Date(`${day}T${time}Z`).toISOString()
-  return { xid: prepared ? Number(prepared) : record.xid, subxids, at, lsn: formatLsn(parseLsn(record.lsn)) }
-}
-
-/** Parses a heap record into row change counts. `relation` is `<database oid>/<file node>`. */
-export function parseChange(record: WalRecord): { relation: string; changes: RowChangeCounts } | undefined {
-  if (record.manager !== 'Heap' && record.manager !== 'Heap2') return undefined
-  const [, database, file] = RELATION.exec(record.description) ?? []
-  const changes = countRowChanges(record.description)
-  return changes && database ? { relation: `${database}/${file}`, changes } : undefined
-}
-
-function countRowChanges(description: string): RowChangeCounts | undefined {
-  const verb = /^[A-Z_]+/.exec(description)?.[0]
-  if (verb === 'INSERT') return { inserts: 1, updates: 0, deletes: 0 }
-  if (verb === 'MULTI_INSERT') return { inserts: Number(TUPLES.exec(description)?.[1] ?? 0), updates: 0, deletes: 0 }
-  if (verb === 'UPDATE' || verb === 'HOT_UPDATE') return { inserts: 0, updates: 1, deletes: 0 }
-  if (verb !== 'DELETE') return undefined
-  const flags = Number.parseInt(FLAGS.exec(description)?.[1] ?? '0', 16)
-  if (flags & IS_SUPER) return { inserts: -1, updates: 0, deletes: 0 }
-  // A partition move also inserts the row into the other partition, so count it as an update.
-  return flags & IS_PARTITION_MOVE ? { inserts: 0, updates: 1, deletes: 0 } : { inserts: 0, updates: 0, deletes: 1 }
-}
-
-/**
- * Parses a RUNNING_XACTS record, and returns the lowest transaction ID that was still unassigned when the record was
- * written. Returns undefined for other records.
- */
-function parseNextXid(record: WalRecord): number | undefined {
-  if (record.manager !== 'Standby') return undefined
-  const found = /^RUNNING_XACTS nextXid (\d+)/.exec(record.description)?.[1]
-  return found === undefined ? undefined : Number(found)
 }
 
 interface CommitTally {
@@ -310,7 +216,7 @@ export function createTally(from: string): CommitTally {
       if (change) {
         const uncommitted = open.get(record.xid) ?? new Map<string, RowChangeCounts>()
         open.set(record.xid, uncommitted)
-        return addChanges(uncommitted, change.relation, change.changes)
+        return addChanges(uncommitted, `${change.database}/${change.file}`, change.changes)
       }
       const commit = parseCommit(record)
       if (!commit) return

@@ -1,10 +1,16 @@
 /** Reads the history of a table for the command line and the page, without Temporal and without the source. */
 import type { Config } from '../../config/schema.ts'
+import type { TableTransactions } from '../../contract/undo.ts'
 import { errors } from '../../core/errors.ts'
 import { FORK_LABELS } from '../../core/points/forked-history.ts'
 import { formatRowCount, formatShortList } from '../../core/format.ts'
 import { findNewestPoint } from '../../core/points/selection-rules.ts'
-import { findLikelyMistake, listChangesBetween, type TableState } from '../../core/points/table-history.ts'
+import {
+  findLikelyMistake,
+  listChangesBetween,
+  type TableHistory,
+  type TableState,
+} from '../../core/points/table-history.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
 import { listRecoveryPoints, type LocatedPoint } from './list-points.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
@@ -15,17 +21,26 @@ import type { TableChange } from '../../core/records/table-activity.ts'
  * undo.
  *
  * @param typed - A name as a person types it, like `orders` or `sales."Orders"`.
- * @throws NOT_FOUND if no recovery point has the table.
+ * @param wal - The search of the WAL, which may know a table that is newer than every backup.
+ * @throws NOT_FOUND if neither has the table.
  * @throws INPUT_INVALID if the name is ambiguous.
  */
-export async function readTableReport(services: CatalogProvider, config: Config, source: string, typed: string) {
+export async function readTableReport(
+  services: CatalogProvider,
+  config: Config,
+  source: string,
+  typed: string,
+  wal?: TableTransactions,
+) {
   const { points, byRepository, problems } = await listRecoveryPoints(services, config, source)
   const holders = new Map(
     [...byRepository].reverse().flatMap(([repository, listed]) => listed.map(({ id }) => [id, repository] as const)),
   )
   const readManifest = async ({ id }: LocatedPoint) =>
     (await services.catalog(holders.get(id) ?? '')).findManifest(source, id)
-  const [history] = await readTableHistories(points, [typed], readManifest)
+  const isInWal = wal?.problem === undefined && wal?.candidates.length
+  const empty: TableHistory | undefined = isInWal ? { table: typed, states: [] } : undefined
+  const [history = empty] = await readTableHistories(points, [typed], readManifest)
 
   if (!history) {
     const newest = findNewestPoint(points)
@@ -54,7 +69,13 @@ export async function readTableReport(services: CatalogProvider, config: Config,
 
   const proposable = new Set(points.filter((point) => isProposable(point, points)).map(({ id }) => id))
   const states = history.states.filter(({ id }) => proposable.has(id))
-  return { source, ...history, drop: findLikelyMistake({ ...history, states }, undefined, Date.now())?.drop, problems }
+  return {
+    source,
+    ...history,
+    drop: findLikelyMistake({ ...history, states }, undefined, Date.now())?.drop,
+    wal,
+    problems,
+  }
 }
 
 /** Formats the inserted, updated and deleted rows of a state as three cells. `?` stands for an unknown number. */

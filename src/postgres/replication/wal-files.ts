@@ -176,3 +176,6 @@ export const parseStopLsn = (message: string): string | undefined =>
 export function xidPrecedes(a: number, b: number): boolean {
   return ((a - b) | 0) < 0
 }
+
+/** Removes the epoch from a transaction ID, such as that of `txid_current()`. The WAL has only the lower 32 bits. */
+export const toWalXid = (id: string): number => Number(BigInt.asUintN(32, BigInt(id)))

@@ -39,12 +39,13 @@ export interface NewTableNaming {
 
 /**
  * Chooses the strategy for one table. Without a key, an updated row looks like a missing one. Such a table is therefore
- * merged only with `allowsNoKey`, which says that a condition or a foreign key selects the rows.
+ * merged only with `allowsNoKey`, which says that a condition, a foreign key or the WAL selects the rows. `obstacle` is
+ * a further reason not to merge.
  */
 export async function planTableRestore(
   live: Client,
   table: TableInfo,
-  { into, suffix, allowsNoKey }: NewTableNaming & { allowsNoKey?: boolean },
+  { into, suffix, allowsNoKey, obstacle }: NewTableNaming & { allowsNoKey?: boolean; obstacle?: string },
 ): Promise<TableRestorePlan> {
   if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
   const existing = await findTable(live, table.name)
@@ -52,7 +53,7 @@ export async function planTableRestore(
   const key =
     table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join())) ??
     (allowsNoKey && !hasInheritance(table) && !hasInheritance(existing) ? [] : undefined)
-  let reason = key ? findMergeProblem(table, existing) : 'the table has no unique key to match rows by'
+  let reason = key ? (findMergeProblem(table, existing) ?? obstacle) : 'the table has no unique key to match rows by'
   // COPY cannot read a generated column.
   const isKeyGenerated = existing.columns.some(({ name, isGenerated }) => isGenerated && key?.includes(name))
   if (isKeyGenerated && (await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)).length > 0)

@@ -197,14 +197,23 @@ async function describePlan(
   const { table } = plan
   const listWritten = async () =>
     (await selectRowsToCopy(sessions, scope, selection, plan)).flatMap(({ written }) => written)
+  const all = `${table.name} t`
+  const selectMatching = async () =>
+    `${all} where ${await matchCondition(restored, table, getCondition(scope, table), all)}`
+  if (
+    scope.undo &&
+    scope.where !== undefined &&
+    plan.way !== 'merge' &&
+    (await countRows(restored, await selectMatching())) === 0
+  )
+    return { changes: ['No row matches the condition'], isUnchanged: true }
   if (plan.way === 'new table')
     return {
       changes: [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`],
       written: await listWritten(),
     }
   if (plan.way === 'recreate') {
-    const all = `${table.name} t`
-    const from = `${all} where ${await matchCondition(restored, table, getCondition(scope, table), all)}`
+    const from = await selectMatching()
     const counts = { lost: await countRows(restored, all), restored: await countRows(restored, from), edited: 0 }
     const remark =
       'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies'
@@ -231,7 +240,7 @@ async function describePlan(
     changes.push(
       `${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`,
     )
-  if (plan.key.length === 0 && getCondition(scope, table).where !== undefined)
+  if (plan.key.length === 0 && !scope.undo && getCondition(scope, table).where !== undefined)
     changes.push('It has no unique key, so equal rows are counted, and a row that was edited counts as lost')
   return describeRows(sessions, plan, missing, { counts, changes, written: [{ table: table.name, from: missing }] })
 }

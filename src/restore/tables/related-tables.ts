@@ -109,7 +109,7 @@ export const describeRelatedLoss = ({ name, parent, rows }: RelatedTable): strin
  */
 export async function selectRelatedRows(
   sessions: TableRestoreSessions,
-  databases: TableRestoreDatabases & { where?: string },
+  databases: TableRestoreDatabases & { where?: string; undo?: { xid: number } },
   tracker: LossTracker,
   requested: readonly TableInfo[],
 ): Promise<{ related: RelatedTable[]; warnings: Warning[] }> {
@@ -124,7 +124,7 @@ export async function selectRelatedRows(
       const child = await findTable(sessions.restored, key.child)
       if (!child || !hasColumns(child, key.columns) || !hasColumns(parent, key.referencedColumns)) continue
       const warn = (id: Warning['id'], message: string) => warnings.set(JSON.stringify(key), { id, message })
-      const option = `--table ${quoteShellArg(child.name)}`
+      const option = `--table ${quoteShellArg(child.name)}${databases.undo ? ` --undo ${databases.undo.xid}` : ''}`
       const parentRows = tracker.find(parent.name)
       if (!parentRows || !hasRestoredRows(databases, child.name)) {
         const advice = parentRows

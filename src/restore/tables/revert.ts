@@ -32,6 +32,8 @@ export interface SavedRevert extends RevertedColumns {
   after?: string
   /** The number of rows that only the second state has. Their old values are unknown. */
   newRows?: number
+  /** The ID of the transaction that lies between the two states, if it is only one. */
+  xid?: number
 }
 
 /** The name of the column that holds the wrong value for the reverted column with this index. */
@@ -189,9 +191,11 @@ export async function previewRevert(sessions: TableRestoreSessions, plan: MergeP
   const count = (from: string) => countRows(sessions.restored, from)
   const { lost, wrong, edited, written } = await compareRevert(sessions, plan, revert)
   const counts = { lost: await count(lost), restored: await count(wrong), edited: await count(edited) }
-  const changes = revert.newRows
-    ? [`The backup lacks ${plural(revert.newRows, 'newer row')}, which may have wrong values too`]
-    : []
+  const { newRows = 0, xid } = revert
+  const remark = xid
+    ? `The transaction also inserted ${plural(newRows, 'row')}, or changed their keys. They stay as they are. Do not revert if it gave the key of one row to another`
+    : `The backup lacks ${plural(newRows, 'newer row')}, which may have wrong values too`
+  const changes = newRows > 0 ? [remark] : []
   if (counts.restored === 0) return { counts, changes, isUnchanged: true as const }
 
   // The constraints of the table may need the other columns of the live rows, so they are only named.

@@ -27,7 +27,7 @@ import {
   saveRevert,
 } from './revert.ts'
 import type { TableRestoreScope } from './select-rows.ts'
-import { findTable, type TableInfo } from './table-info.ts'
+import { findTable, listRowIdentity, type TableInfo } from './table-info.ts'
 
 /** A request for the rows or values of one table. The instance needs only the definition of that table. */
 export interface LossQuery extends TableRestoreScope {
@@ -86,7 +86,7 @@ const subtractKeys = (from: string, key: readonly string[], other: string): stri
   buildSurplusSql(from, key, `(select ${buildRowTextSql(key)} as key from ${other})`)
 
 /** The server's message can quote a row, which must not reach the history of the run. */
-const describeFailure = (error: unknown): string =>
+export const describeFailure = (error: unknown): string =>
   error instanceof pg.DatabaseError && !/^(?:42|5)/.test(error.code ?? '')
     ? `the rows do not fit the definition of the table (SQLSTATE ${error.code})`
     : messageOf(error)
@@ -154,8 +154,7 @@ async function measureLoss(
   }
 
   const { before, after } = await diffInterval(restored, query, table, interval)
-  const key = table.keys[0] ?? table.columns.flatMap(({ name, isGenerated }) => (isGenerated ? [] : name))
-  const lost = subtractKeys(before, key, after)
+  const lost = subtractKeys(before, listRowIdentity(table), after)
   const plan = live && (await planTableRestore(live, table, { suffix: '', allowsNoKey: true }))
   const missing = live && plan?.way === 'merge' ? (await compareRows({ restored, live }, plan, lost)).missing : lost
   const rows = await count(missing)

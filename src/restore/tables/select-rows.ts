@@ -4,6 +4,7 @@
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
+import { formatUndoCommand, type UndoneTransaction } from '../../contract/undo.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { formatTableRestoreCommand } from '../../core/shell.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
@@ -20,7 +21,7 @@ import { readJson, writeDurably } from '../../util/filesystem/durable-files.ts'
 import { type MergePlan, type NewTableNaming, planTableRestore } from './choose-strategy.ts'
 import { compareRows, listIdentifyingColumns } from './compare-rows.ts'
 import { matchCondition } from './condition.ts'
-import { createLossTracker, type LossTracker } from './loss-tracker.ts'
+import { createLossTracker, type LossTracker, limitToRemoved, type RemovedRows } from './loss-tracker.ts'
 import { type RelatedTable, selectRelatedRows } from './related-tables.ts'
 import { loadRows, saveRows } from './row-files.ts'
 import { hasRestartedSequence, requireNoReusedKeys } from './sequences.ts'
@@ -38,6 +39,9 @@ export interface TableRestoreScope extends TableRestoreDatabases {
   conditionTables?: readonly string[]
   /** The number of rows that the restore has not loaded, by table or partition. */
   omittedRows?: Record<string, number>
+  /** Set if the instance has the state just before a transaction. Only the rows that it removed come back. */
+  undo?: UndoneTransaction
+  removedRows?: RemovedRows
   /** The origin of the instance, for the commands in messages. */
   source?: string
   recoveryPoint?: string
@@ -116,19 +120,21 @@ export async function selectRows(scope: TableRestoreScope, tables: readonly Tabl
 async function compareTables(sessions: TableRestoreSessions, scope: TableRestoreScope, tables: readonly TableInfo[]) {
   const { restored } = sessions
   await restored.query(`begin; ${HIDE_USER_CODE_SQL}`)
-  const tracker = createLossTracker(sessions, (table) => countOmittedRows(scope, table))
+  const tracker = createLossTracker(sessions, (table) => countOmittedRows(scope, table), scope.removedRows)
   const selection = { ...createEmptySelection(), requested: tables.map(toKey), isFinal: true }
 
   // The requested tables get the missing rows that match the condition.
   const changes = new Map<string, TableChanges>()
   for (const table of tables) {
     const condition = getCondition(scope, table)
-    const loss = await tracker.compare(table, { allowsNoKey: condition.where !== undefined })
+    const loss = await tracker.compare(table, {
+      allowsNoKey: condition.where !== undefined || scope.undo !== undefined,
+    })
     if (!loss) continue
     const matches = await matchCondition(restored, table, condition, `${table.name} t`)
     await loss.mark(true, matches)
     const changed = await countRows(restored, `${loss.changed} and ${matches}`)
-    const renumbering = await excludeRenumberedRows(sessions, loss, countOmittedRows(scope, table))
+    const renumbering = scope.undo ? {} : await excludeRenumberedRows(sessions, loss, countOmittedRows(scope, table))
     changes.set(table.name, { changed, renumbering })
     if (changed > 0 && (await hasRestartedSequence(sessions, loss.plan))) selection.isFinal = false
   }
@@ -189,14 +195,20 @@ export async function planSelectedTable(
   selection: RowSelection,
   table: TableInfo,
 ) {
-  const plan = await planTableRestore(live, table, { ...scope, allowsNoKey: toKey(table) in selection.rows })
+  // The live table may have a new column of that name.
+  const { undo } = scope
+  const obstacle = undo?.ddl === 'column-dropped' && undo.table === toKey(table) ? 'a column was dropped' : undefined
+  const plan = await planTableRestore(live, table, { ...scope, obstacle, allowsNoKey: toKey(table) in selection.rows })
   if (plan.way === 'merge' || countOmittedRows(scope, table) === 0) return plan
   const { source = '', recoveryPoint = '' } = scope
+  const command = undo
+    ? formatUndoCommand({ source, tables: [table.name] }, undo.xid)
+    : formatTableRestoreCommand(source, recoveryPoint, table.name)
   throw errors.sourceUnfit(
     `Cannot create ${plan.target}: this instance has only the rows of ${table.name} that a repair needed`,
     {
       object: table.name,
-      next: `restore the whole table: ${formatTableRestoreCommand(source, recoveryPoint, table.name)} --all-rows`,
+      next: `restore the whole table: ${command} --all-rows`,
     },
   )
 }
@@ -223,5 +235,6 @@ export async function findRowsToMerge(
   const rows = await compareRows(sessions, plan, `${table.name} t where ${filter}`)
   const changed = (saved?.changed ?? 0) + (await countRows(restored, rows.changed))
   await requireNoReusedKeys(sessions, plan, changed)
-  return { missing: rows.missing, changed, unselected: saved?.unselected ?? 0 }
+  const missing = await limitToRemoved(sessions, table, rows.missing, scope.removedRows)
+  return { missing, changed, unselected: saved?.unselected ?? 0 }
 }

@@ -103,6 +103,10 @@ export async function findTable(
 export const rereadTables = (client: Client, tables: readonly { name: string }[]): Promise<TableInfo[]> =>
   Array.fromAsync(tables, ({ name }) => queryRow<TableInfo>(client, TABLE_INFO_SQL, name, TRIGGER_EVENTS.insert))
 
+/** Returns the columns that identify a row in two states of a table: its first key, or else all that are not generated. */
+export const listRowIdentity = ({ keys, columns }: TableInfo): string[] =>
+  keys[0] ?? columns.flatMap(({ name, isGenerated }) => (isGenerated ? [] : name))
+
 /** Returns the columns with these SQL names, in that order. Leaves out the names that the table lacks. */
 export const pickColumns = ({ columns }: TableInfo, names: readonly string[]): TableColumn[] =>
   names.flatMap((name) => columns.find((column) => unquoteKeywords(column.name) === unquoteKeywords(name)) ?? [])

@@ -9,6 +9,7 @@ import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { toWalXid } from '../../postgres/replication/wal-files.ts'
 import { readJson } from '../../util/filesystem/durable-files.ts'
 import { buildOwnerGrantSql, type TableDdl } from './ddl.ts'
 import { insertOutsideDefaults } from './changed-partitions.ts'
@@ -213,6 +214,12 @@ async function writeReceipt(live: Client, file: string, result: CopiedTables): P
   const [transaction] = await queryColumn(live, 'select txid_current()')
   await writeFile(`${file}.${transaction}`, JSON.stringify({ transaction, result }), { flush: true })
   await rename(`${file}.${transaction}`, file)
+}
+
+/** Returns the ID of the transaction in a receipt as the WAL has it, without its epoch. */
+export async function readReceiptXid(file: string): Promise<number | undefined> {
+  const receipt = await readJson<{ transaction: string }>(file)
+  return receipt && toWalXid(receipt.transaction)
 }
 
 /**

@@ -12,6 +12,7 @@ import type { Manifest } from '../../core/records/schemas.ts'
 import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
+import type { RepositoryDriver } from '../../monitoring/status/opened-services.ts'
 import { UNLOGGED_TABLES_SQL } from '../../postgres/backup/table-selection.ts'
 import { parseConnection, queryColumn, queryRows, withDatabase } from '../../postgres/connection/client.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
@@ -39,7 +40,8 @@ export interface ReplayedServer {
   endsAtDrop: boolean
 }
 
-async function openPoint(job: ReplayJob, { source, id, repository }: ReplayPlan['base']): Promise<StoredPoint> {
+/** Opens a recovery point. Without `repository`, a replica serves if the source's own repository fails. */
+export async function openPoint(job: ReplayJob, { source, id, repository }: ReplayPlan['base']): Promise<StoredPoint> {
   const { services, config, signal } = job
   const { found } = await readWithReplicaFallback(services, config, { source, repository }, async (from) => ({
     manifest: (await from.catalog.readManifest(source, id)).manifest,
@@ -57,17 +59,10 @@ async function openPoint(job: ReplayJob, { source, id, repository }: ReplayPlan[
  * Restores the base backup of a plan into `job.dir`, and replays its WAL. Replaces an earlier instance there. If the
  * base backup is damaged, uses its replicas. Remove the instance with {@link removeServer}.
  */
-export async function replayServer(job: ReplayJob, plan: ReplayPlan): Promise<ReplayedServer> {
-  const { services, config, host, dir, onCreated } = job
-  const { source, id } = plan.base
-  const settings = getSourceConfig(config, source)
-  const first = plan.base.repository ?? settings.repository
-  const copies = getTraits(settings).engineRepositories ? [] : listSourceRepositories(settings)
+export function replayServer(job: ReplayJob, plan: ReplayPlan): Promise<ReplayedServer> {
+  const { dir, onCreated } = job
   const to = { time: plan.stopTime, timeline: plan.timeline, acceptsEarlierEnd: true }
-
-  const replayFrom = async (repository: string): Promise<ReplayedServer> => {
-    const base = await openPoint(job, { source, id, repository })
-    const driver = await services.repositoryDriver(source, host, repository)
+  return withBaseBackup(job, plan.base, async (base, driver) => {
     // A paused instance would keep the locks of the transactions that were open at the target.
     const request = {
       dir,
@@ -79,7 +74,21 @@ export async function replayServer(job: ReplayJob, plan: ReplayPlan): Promise<Re
     const times = [stoppedAt?.time, base.manifest.createdAt].map((time) => Date.parse(time ?? '') || 0)
     const endedAt = stoppedEarly && new Date(Math.max(...times)).toISOString()
     return { connection: target.connection, base, endedAt, endsAtDrop: stoppedEarly === 'drop' }
-  }
+  })
+}
+
+/** Calls `replay` with a base backup and its driver. If that copy is damaged or unreachable, tries its replicas. */
+export async function withBaseBackup<T extends object>(
+  job: ReplayJob,
+  { source, id, repository: chosen }: ReplayPlan['base'],
+  replay: (base: StoredPoint, driver: RepositoryDriver) => Promise<T>,
+): Promise<T> {
+  const { services, config, host } = job
+  const settings = getSourceConfig(config, source)
+  const first = chosen ?? settings.repository
+  const copies = getTraits(settings).engineRepositories ? [] : listSourceRepositories(settings)
+  const replayFrom = async (repository: string) =>
+    replay(await openPoint(job, { source, id, repository }), await services.repositoryDriver(source, host, repository))
   const { found, failures } = await tryRepositories([...new Set([first, ...copies])], replayFrom, ({ code }) =>
     FALLBACK_ERROR_CODES.includes(code),
   )
@@ -131,6 +140,8 @@ interface DumpRequest {
   attempt: number
   sink: ArtifactSink
   fillsUnlogged?: boolean
+  /** As in a `BackupRequest`. */
+  rowsOf?: readonly number[]
 }
 
 /**
@@ -143,7 +154,7 @@ export async function dumpDatabase(
   job: ReplayJob,
   server: ReplayedServer,
   plan: ReplayPlan,
-  { id, attempt, sink, fillsUnlogged }: DumpRequest,
+  { id, attempt, sink, fillsUnlogged, rowsOf }: DumpRequest,
 ): Promise<StagedBackup> {
   const { source, dumpId } = plan
   const config = getSourceConfig(job.config, source)
@@ -163,7 +174,7 @@ export async function dumpDatabase(
     // The instance runs with other settings than the server did. The newer of the two backups has recorded those.
     const isDumpNewer = dump && Date.parse(dump.manifest.createdAt) > Date.parse(server.base.manifest.createdAt)
     const startedAt = new Date().toISOString()
-    const request = { id, kind: 'recovered', attempt, original: isDumpNewer ? dump : server.base } as const
+    const request = { id, kind: 'recovered', attempt, rowsOf, original: isDumpNewer ? dump : server.base } as const
     const output = await driver.backup(job, request, sink)
 
     const emptied = createOmissions()

@@ -53,7 +53,7 @@ export async function openTemporaryRepository(dir: string) {
     context: DriverContext,
     write: (id: string, sink: ArtifactSink) => Promise<StagedBackup>,
   ) {
-    const id = await catalog.reserveId(source, 'recovered', new Date(), KEY_ID)
+    const id = await catalog.reserveId(source, 'recovered', new Date())
     const options = { store, prefix: dataPrefix(source, id), attempt: 1, recipients: [], compressionLevel: 1 }
     const { signal, onProgress } = context
     const staged = await write(id, createArtifactSink({ ...options, signal, onProgress }))

@@ -18,8 +18,8 @@ import { type RestoreInput, selectsBaseBackup, toDriverOptions } from '../../con
 import { errors } from '../../core/errors.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { choosePoint, newestFirst, isPointAlias } from '../../core/points/selection-rules.ts'
-import { quoteShellArg } from '../../core/shell.ts'
-import { suggestName } from '../../core/spelling.ts'
+import { formatTableHistoryCommand, quoteShellArg } from '../../core/shell.ts'
+import { didYouMean, suggestName } from '../../core/spelling.ts'
 import { countTableRows, matchTables } from '../../core/points/table-history.ts'
 import { loadDriver, getTraits } from '../../drivers/registry.ts'
 import { refuseUnsupportedOptions, requireRevertSupport } from '../../drivers/source.ts'
@@ -89,7 +89,7 @@ export async function checkRunRequest(
   const { recoveryPoint = 'latest' } = request
   const id = isPointAlias(recoveryPoint) ? undefined : recoveryPoint
   const tables = type === 'restore' && isDump(settings) ? request.tables : undefined
-  if (request.asOf || (id === undefined && !tables)) return
+  if (request.asOf || request.undo || (id === undefined && !tables)) return
   const points = await ifQuick(listPoints(services, repositories, source))
   if (!points?.length) return
   if (id !== undefined) choosePoint(points, source, id)
@@ -97,7 +97,12 @@ export async function checkRunRequest(
   // Without a recovery point, a table restore can choose an older one that still has the table.
   const candidates = points.filter((point) => point.id === (id ?? point.id))
   const unknown = tables && (await ifQuick(findUnknownTable(candidates, tables, timeLimit)))
-  if (unknown)
+
+  // The WAL may have a table that is newer than every dump.
+  const isLikelyTypo =
+    unknown && (unknown.quoted ?? didYouMean(stripSchema(unknown.table), unknown.known.map(stripSchema)))
+  const searchesWal = id === undefined && getTraits(settings).walSource !== undefined
+  if (unknown && (!searchesWal || isLikelyTypo))
     throw errors.notFound(
       `${id ? `The recovery point ${id} has no` : `No recovery point of ${source} has a`} table "${unknown.table}"`,
       {
@@ -107,12 +112,16 @@ export async function checkRunRequest(
           : suggestName(
               unknown.table,
               unknown.known,
-              `correct the name${id ? ', or choose another recovery point' : ''}`,
+              searchesWal
+                ? `add --undo with a transaction from: ${formatTableHistoryCommand(source, unknown.table)}`
+                : `correct the name${id ? ', or choose another recovery point' : ''}`,
             ),
         details: { isUnknownName: true },
       },
     )
 }
+
+const stripSchema = (name: string): string => name.slice(name.indexOf('.') + 1)
 
 const needsLiveSource = ({ inPlace, tables }: RunRequest): boolean => inPlace || tables !== undefined
 
@@ -205,7 +214,7 @@ async function findUnknownTable(points: readonly StoredPoint[], tables: readonly
   return {
     table,
     quoted,
-    known: [...known].map((name) => (table.includes('.') ? name : name.slice(name.indexOf('.') + 1))),
+    known: [...known].map((name) => (table.includes('.') ? name : stripSchema(name))),
   }
 }
 

@@ -36,6 +36,7 @@ import type { RunListing } from './describe.ts'
 import { formatDrillReport } from './format-drill.ts'
 import { type WarmStandbyUpdate, formatDifferences } from '../../contract/warm-standby.ts'
 import {
+  describeUnknownRows,
   hasPreview,
   listPreviewRemarks,
   listPreviewTriggers,
@@ -43,6 +44,7 @@ import {
   type SampleRows,
   tabulatePreview,
 } from '../../contract/table-preview.ts'
+import { describeCandidate, formatUndoCommand } from '../../contract/undo.ts'
 import { formatRepositoryCheck } from '../../contract/repository-check.ts'
 
 /** Lines of output. Undefined entries are skipped. */
@@ -86,14 +88,14 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
 export function formatWorkflowResult(type: string, result: unknown): string[] {
   const format = RESULT_FORMATTERS[type as WorkflowType] as ((result: unknown) => Lines) | undefined
   if (result === undefined || !format) return []
-  const { measurement, target, tables } = result as Partial<RestoreReport> & { measurement?: RecoveryMeasurement }
+  const { measurement, target, tables, undo } = result as Partial<RestoreReport> & { measurement?: RecoveryMeasurement }
   const isCopy = type === 'pointInTimeRecovery' || (type === 'restore' && target !== 'in-place')
   const measured = measurement ? formatMeasurement(measurement, isCopy) : []
   const lines = format(result).filter((line) => line !== undefined)
   if (!isCopy || !tables?.some(hasPreview)) return [...lines, ...measured]
 
   // A preview ends with its command. Its duration matters only if it has an objective.
-  return lines.toSpliced(1, 0, ...measured.slice(measurement?.rto.objectiveSeconds === undefined ? 1 : 0))
+  return lines.toSpliced(1, 0, ...measured.slice(measurement?.rto.objectiveSeconds === undefined ? 1 : 0, undo ? 1 : 2))
 }
 
 /** Says in one sentence what an update did to a warm standby. */
@@ -177,19 +179,20 @@ export function describeDestination({ target, database, server }: RestoreReport)
 
 /** Formats the report of a restore or of a point-in-time recovery. */
 function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
-  const { repository, warnings, host, connection, connect, notes = [] } = report
+  const { repository, warnings, host, connection, connect, undo, notes = [] } = report
   const isRecovery = 'base' in report
   const heading = [
     isRecovery
       ? `recovered from ${report.base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(report.stoppedAt)} in ${report.seconds.toFixed(1)} s`
-      : `restored ${report.id} ${repository ? `from ${repository} ` : ''}${describeDestination(report)}`,
+      : `restored ${undo ? `the state before transaction ${undo.xid}` : report.id} ${repository ? `from ${repository} ` : ''}${describeDestination(report)}`,
     ...formatWarnings(warnings),
     connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
     report.partialTables &&
       `the instance has only a part of ${formatShortList(report.partialTables)}; to query all rows, add --all-rows`,
   ]
+  const mistake = undo ? ['', `${describeCandidate(undo)}.`] : []
   if (report.tables?.some(hasPreview))
-    return [...heading, formatDiscardHint(report), ...notes, '', ...formatPreview(report)]
+    return [...heading, formatDiscardHint(report), ...mistake, ...notes, '', ...formatPreview(report)]
   return [
     ...heading,
     ...formatRestoredTables(report),
@@ -213,16 +216,21 @@ function formatRestoredTables({ source, instance, tables = [] }: RestoreReport |
 
 /** Formats the preview of a copy-back. One command covers all tables, so that they are copied in one transaction. */
 function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: SampleRows[] }): Lines {
-  const { source, instance, tables = [], dependents, revert, samples = [] } = report
+  const { source, instance, tables = [], dependents, revert, undo, samples = [] } = report
   const offered = listTablesToCopyBack(tables)
   const options = dependents ? ['--with-dependents'] : formatRevertOptions(revert)
   const triggers = listPreviewTriggers(tables).join(', ')
-  const hasEdits = !revert && tables.some(({ counts }) => counts?.edited)
+  const hasEdits = !revert && (undo ? undo.updated > 0 : tables.some(({ counts }) => counts?.edited))
+  const reverts =
+    undo?.changed?.map(({ table, columns }) =>
+      formatUndoCommand({ source, tables: [table], revert: columns }, undo.xid),
+    ) ?? []
   const nothing = hasEdits
     ? 'no requested row is missing. To put the old values of edited rows back, add --revert COLUMN'
-    : `nothing to copy back: no requested ${revert ? 'value can be reverted' : 'row differs from the live table'}`
+    : `nothing to copy back: no requested ${revert ? 'value can be reverted' : undo ? 'row that the transaction deleted is missing' : 'row differs from the live table'}`
   return [
-    ...formatColumns(tabulatePreview(tables, revert !== undefined)),
+    ...formatColumns(tabulatePreview(tables, report)),
+    ...describeUnknownRows(report, offered.length === 0),
     ...listPreviewRemarks(tables),
     triggers ? `These triggers fire, unless you add --no-triggers: ${triggers}` : undefined,
     ...formatDependents(report),
@@ -232,7 +240,8 @@ function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: Sa
       ...formatColumns([columns, ...rows]).map((line) => `  ${line}`),
     ]),
     '',
-    offered.length > 0 ? 'the live database was not changed' : nothing,
+    offered.length + reverts.length > 0 ? 'the live database was not changed' : nothing,
+    ...reverts.map((command) => `to put the old values back: ${command}`),
     offered.length > 0 ? `to copy back: ${formatCopyBackCommand(source, instance, offered, ...options)}` : undefined,
   ]
 }
@@ -251,6 +260,7 @@ export function formatCopyBackResult(result: CopyBackResult): Lines {
   const names = tables.map(({ name }) => name)
   return [
     ...describeCopiedObjects(result),
+    ...describeUnknownRows(result),
     ...formatWarnings(warnings),
     result.safetyBackup && `safety backup ${result.safetyBackup}`,
     formatClosingBackup(result),

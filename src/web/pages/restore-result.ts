@@ -8,12 +8,14 @@ import { bulletList, figureList, notice, panel, paragraphs, renderTextTable, ren
 import { checkbox, type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
 import {
+  describeUnknownRows,
   hasPreview,
   listPreviewRemarks,
   listPreviewTriggers,
   listTablesToCopyBack,
   tabulatePreview,
 } from '../../contract/table-preview.ts'
+import { describeCandidate } from '../../contract/undo.ts'
 import { canReadRows } from '../roles.ts'
 import { tableHistoryUrl } from './table-changes.ts'
 
@@ -33,6 +35,7 @@ export function renderRestoreResult(
   if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target !== 'new-instance')) return ''
   return (
     renderPreview(report, input, samples, context) +
+    renderRevertOffers(report, input, context) +
     renderCopyBackOffer(report, input, context) +
     renderInstanceReport(report, context)
   )
@@ -45,20 +48,21 @@ function renderPreview(
   samples: RunDescription['samples'],
   { person }: FormContext,
 ): string {
-  const { source, tables = [], notes = [], revert, samplesDir } = report
+  const { source, tables = [], notes = [], undo, samplesDir } = report
   const [first] = tables.filter(hasPreview)
   if (!first) return tables.length > 0 && notes.length > 0 ? notice('info', undefined, paragraphs(notes)) : ''
   const remarks = listPreviewRemarks(tables)
-  const history = html`<p><a href="${tableHistoryUrl(source, first.name)}">Choose another backup of ${first.name}</a></p>`
+  const history = html`<p><a href="${tableHistoryUrl(source, first.name)}">Choose another ${undo ? 'transaction' : 'backup'} of ${first.name}</a></p>`
   const unavailable = canReadRows(person)
     ? 'The sample rows are gone, or are on the disk of another host.'
     : 'Only an admin can see sample rows.'
   return [
-    panel('What a copy-back changes', renderTextTable('Rows', tabulatePreview(tables, revert !== undefined))),
+    undo ? notice('info', undefined, html`<p><b>${describeCandidate(undo)}.</b></p>`) : '',
+    panel('What a copy-back changes', renderTextTable('Rows', tabulatePreview(tables, report))),
     remarks.length > 0 ? notice('warn', undefined, bulletList(remarks)) : '',
     notice('info', undefined, [
       input['where'] === undefined ? '' : html`<p>Condition: <code>${String(input['where'])}</code></p>`,
-      paragraphs(notes),
+      paragraphs([...notes, ...describeUnknownRows(report, listTablesToCopyBack(tables).length === 0)]),
       history,
       samplesDir && !samples ? html`<p class="quiet">${unavailable}</p>` : '',
     ]),
@@ -74,7 +78,9 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
     ['Instance', html`<a href="/instances">${instance}</a>`],
     [
       'Recovery point',
-      html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`,
+      report.undo
+        ? `The state before transaction ${report.undo.xid}`
+        : html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`,
     ],
   ]
   if (report.partialTables) figures.push(['Loaded only in part', html`${formatShortList(report.partialTables)}`])
@@ -143,12 +149,25 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   ])
 }
 
+/** Renders a form for each table in which the undone transaction has changed values. */
+function renderRevertOffers({ source, undo }: InstanceReport, { reason = '' }: RunInput, context: FormContext): string {
+  const panels = undo?.changed?.map(({ table, columns }) => {
+    const request = { source, tables: JSON.stringify([table]), undo: String(undo.xid), reason: String(reason) }
+    const choices = columns.map((name) => renderOffer('revert[]', name, html`<b>${name}</b>`, '')).join('')
+    return panel(
+      `Changed columns of ${table}`,
+      startForm(context, 'restore', 'Preview the old values', request, choices) || bulletList(columns),
+    )
+  })
+  return panels?.join('') ?? ''
+}
+
 /** Renders the form that repeats a table restore, and loads the rows that the live tables still have too. */
 function renderAllRowsForm(report: InstanceReport, { tables, reason = '' }: RunInput, context: FormContext): string {
   const recoveryPoint = 'base' in report ? report.base : report.id
   const request = {
     source: report.source,
-    recoveryPoint,
+    ...(report.undo ? { undo: String(report.undo.xid) } : { recoveryPoint }),
     tables: JSON.stringify(tables),
     reason: String(reason),
     allRows: 'true',
@@ -166,7 +185,7 @@ const renderDependents = ({ dependents = [], dependentsSql }: LostDependents): s
 function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: FormContext): string {
   const { source, instance, relatedTables, dependents } = result
   const hidden = buildCopyBackInput(result, input)
-  const sections: string[] = []
+  const sections = describeUnknownRows(result).map((sentence) => notice('info', undefined, paragraphs([sentence])))
   if (relatedTables) {
     const form = startForm(context, 'copyBack', 'Copy back these tables too', {
       ...hidden,

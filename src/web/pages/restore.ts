@@ -204,7 +204,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
     verifiedNote ? notice('info', undefined, verifiedNote) : '',
   ].join('')
   // The style sheet shows the part that applies to the selected scope.
-  const byScope = html`<div class="default-point">!${details}</div><p class="proposed-point"><b>Chosen for the tables that you select.</b> Holdfast uses the last recovery point before their rows were lost or changed, or the newest if it finds no such change. The preview names it before anything is copied back.</p>`
+  const byScope = html`<div class="default-point">!${details}</div><p class="proposed-point"><b>Chosen for the tables that you select.</b> ${data.canUseServerWal && data.windows?.length ? 'Holdfast searches the WAL for the transaction to undo. If none stands out, it' : 'Holdfast'} uses the last recovery point before their rows were lost or changed, or the newest if it finds no such change. The preview names it before anything is copied back.</p>`
   return panel('Recovery point', [tables?.canPropose ? byScope : details, points.length > 1 ? others : ''])
 }
 

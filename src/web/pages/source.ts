@@ -48,6 +48,7 @@ import { retentionPanel, schedulesPanel } from './policies.ts'
 import { pointPlots, type PointQuery, pointQuerySchema, pointsPanel, pointsUrl } from './recovery-points.ts'
 import { retiredSourcePage } from './retired-source.ts'
 import { latestRunsPanel } from './runs.ts'
+import { getTraits } from '../../drivers/registry.ts'
 import { listTableMarks, tableChangesPanel } from './table-changes.ts'
 import { getFormat } from '../../drivers/registry.ts'
 
@@ -150,11 +151,12 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
     actions: renderActions(source, context),
   })
   const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
+  const hasWal = settings !== undefined && getTraits(settings).walSource !== undefined
   const hasTables = points.some(({ counts }) => counts?.['rows'] !== undefined)
   const unreadable =
     problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
-!${hasTables ? tableChangesPanel(name, marks) : ''}!${walSourceAdvice ? notice('info', undefined, html`<p>${describeUnlinked([name])}: ${walSourceAdvice}.</p>`) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
+!${hasTables ? tableChangesPanel(name, marks, hasWal) : ''}!${walSourceAdvice ? notice('info', undefined, html`<p>${describeUnlinked([name])}: ${walSourceAdvice}.</p>`) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
 !${panel(undefined, [figureList(listSourceFigures(source, now)), renderHistory(source), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}

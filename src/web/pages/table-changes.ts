@@ -29,16 +29,18 @@ export const restoreFormUrl = (source: string, query: RestoreFormQuery): string 
 
 const isUpdate = (mark: TableShrink | TableChange): boolean => 'kind' in mark && mark.kind === 'updated'
 
-/** The recovery points of a revert depend on its columns, so the restore searches for them. */
-const repairUrl = (source: string, mark: TableShrink | TableChange): string =>
+/** The recovery points of a revert depend on its columns, so the restore searches for them. It also searches the WAL. */
+const repairUrl = (source: string, mark: TableShrink | TableChange, hasWal: boolean): string =>
   restoreFormUrl(
     source,
-    isUpdate(mark) ? { table: mark.table, revert: 'true' } : { point: mark.heldId, table: mark.table },
+    isUpdate(mark)
+      ? { table: mark.table, revert: 'true' }
+      : { point: hasWal ? undefined : mark.heldId, table: mark.table },
   )
 
 /** Renders a button that opens the restore form, prepared for the repair of a change. */
-export const repairButton = (source: string, mark: TableShrink | TableChange): string =>
-  linkButton(isUpdate(mark) ? 'Revert the values…' : 'Restore the rows…', repairUrl(source, mark))
+export const repairButton = (source: string, mark: TableShrink | TableChange, hasWal: boolean): string =>
+  linkButton(isUpdate(mark) ? 'Revert the values…' : 'Restore the rows…', repairUrl(source, mark, hasWal))
 
 /** Returns a short label, like `Had 5,069 rows` or `About 62 rows deleted`. */
 export const labelTableMark = (mark: TableMark): string =>
@@ -52,13 +54,13 @@ function describeMark(mark: TableMark): string {
 }
 
 /** Renders the first panel of a source's page. */
-export function tableChangesPanel(source: string, marks: readonly TableMark[]): string {
+export function tableChangesPanel(source: string, marks: readonly TableMark[], hasWal: boolean): string {
   const rows = marks.map((mark) => [
     html`<a href="${tableHistoryUrl(source, mark.table)}"><b>${mark.table}</b></a>`,
-    html`<a href="${repairUrl(source, mark)}">!${badge('warn', describeMark(mark))}</a>`,
+    html`<a href="${repairUrl(source, mark, hasWal)}">!${badge('warn', describeMark(mark))}</a>`,
     renderTime(mark.at),
     'isHeld' in mark && !mark.isHeld ? 'Not held' : 'Held',
-    actionBar(repairButton(source, mark)),
+    actionBar(repairButton(source, mark, hasWal)),
   ])
   const body =
     rows.length === 0

@@ -7,6 +7,11 @@ import { findNewestPoint } from '../../core/points/selection-rules.ts'
 import { describeTableChange, describeTableDrop } from '../../core/retention/table-changes.ts'
 import { listRecoveryPoints, openPoint } from '../../monitoring/status/list-points.ts'
 import { describeTableState, formatActivity, readTableReport } from '../../monitoring/status/table-report.ts'
+import { createSilentContext } from '../../core/progress.ts'
+import { listTableTransactions } from '../../restore/undo/search-wal.ts'
+import { createSemaphore } from '../../util/concurrency/semaphore.ts'
+import type { FormContext } from './forms.ts'
+import { renderTransactions } from './table-transactions.ts'
 import type { WebContext } from '../api.ts'
 import { emptyState, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
@@ -14,8 +19,33 @@ import { renderPlot } from './recovery-points.ts'
 import { buildTableChoices, renderMarkBadges } from './restore-tables.ts'
 import { listTableMarks, repairButton, restoreFormUrl, tableHistoryUrl } from './table-changes.ts'
 
-/** Registers the page. `?table=NAME` selects a table. */
-export function addTableHistoryPage(server: FastifyInstance, { config, services }: WebContext): void {
+/** The page waits for its search of the WAL, so that is short at first. */
+const FIRST_SEARCH_BYTES = 256 * 1024 ** 2
+
+/** Registers the page. `?table=NAME` selects a table, and `?further` searches as much WAL as a restore does. */
+export function addTableHistoryPage(server: FastifyInstance, context: WebContext): void {
+  const { config, services } = context
+  const searches = createSemaphore(1)
+
+  /** One search runs at a time, and ends if its browser leaves. */
+  async function renderTablePage(
+    source: string,
+    typed: string,
+    isFurther: boolean,
+    { signal, ...form }: FormContext & { signal: AbortSignal },
+  ) {
+    const query = { source, tables: [typed], maxBytes: isFurther ? undefined : FIRST_SEARCH_BYTES }
+    const wal = await searches.run(() => listTableTransactions({ ...context, ...createSilentContext(signal) }, query), {
+      signal,
+    })
+    const report = await readTableReport(services, config, source, typed, wal)
+    const transactions = wal ? renderTransactions({ ...report, canSearchFurther: !isFurther }, wal, form) : ''
+    return {
+      title: `History of ${report.table}`,
+      body: transactions + (report.states.length > 0 ? renderHistory(report) : ''),
+    }
+  }
+
   async function renderTableList(source: string): Promise<string> {
     const { points } = await listRecoveryPoints(services, config, source)
     const newest = findNewestPoint(points)
@@ -28,17 +58,21 @@ export function addTableHistoryPage(server: FastifyInstance, { config, services 
     return panel('Tables of the newest backup', renderTable('Tables', ['Table', 'Rows'], rows))
   }
 
-  type Request = { Params: { name: string }; Querystring: { table?: string } }
+  type Request = { Params: { name: string }; Querystring: { table?: string; further?: string } }
   server.get<Request>('/sources/:name/tables', async ({ params: { name: source }, query, person }, reply) => {
-    const report =
-      query.table === undefined ? undefined : await readTableReport(services, config, source, String(query.table))
-    const title = report ? `History of ${report.table}` : `Tables of ${source}`
+    const at = new Date().toISOString()
+    const left = new AbortController()
+    reply.raw.once('close', () => left.abort())
+    const { title, body } =
+      query.table === undefined
+        ? { title: `Tables of ${source}`, body: await renderTableList(source) }
+        : await renderTablePage(source, String(query.table), query.further !== undefined, {
+            person,
+            once: at,
+            signal: left.signal,
+          })
     const heading = pageHeading(title, { parent: [source, sourcePagePath(source)] })
-    const main = heading + (report ? renderHistory(report) : await renderTableList(source))
-    return sendHtml(
-      reply,
-      renderPage({ title, section: 'sources', at: new Date().toISOString(), person, hasPlots: true }, main),
-    )
+    return sendHtml(reply, renderPage({ title, section: 'sources', at, person, hasPlots: true }, heading + body))
   })
 }
 
@@ -50,20 +84,25 @@ function renderHistory({
   table,
   states,
   drop,
+  wal,
   unusualChanges = [],
 }: Awaited<ReturnType<typeof readTableReport>>): string {
   const loss =
     drop &&
     notice('warn', undefined, [
       html`<p>After the backup of !${renderTime(drop.from.createdAt)}, ${describeTableDrop(drop)}.</p>`,
-      linkButton('Restore it from that backup', restoreFormUrl(source, { point: drop.from.id, table }), 'primary'),
+      linkButton(
+        'Restore it from that backup',
+        restoreFormUrl(source, { point: drop.from.id, table }),
+        wal ? 'second' : 'primary',
+      ),
     ])
   const others = unusualChanges
     .filter(({ kind, heldId }) => kind === 'updated' || heldId !== drop?.from.id)
     .map((change) =>
       notice('warn', undefined, [
         html`<p>After the backup of !${renderTime(change.since)}, ${describeTableChange(change)}.</p>`,
-        repairButton(source, change),
+        repairButton(source, change, wal !== undefined),
       ]),
     )
 

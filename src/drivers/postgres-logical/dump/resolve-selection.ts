@@ -119,6 +119,16 @@ export async function resolveSelection(client: Client, selection: TableSelection
   })
 }
 
+/** Leaves out the rows of all tables but those with the OIDs `rowsOf`, if it is given, and those of extensions. */
+export function limitRows(selection: ResolvedSelection, rowsOf: readonly number[] | undefined): ResolvedSelection {
+  if (!rowsOf) return selection
+  const { relations, dump } = selection
+  const others = relations.filter(
+    (table) => table.kind === 'r' && table.extension === null && hasExactPattern(table) && !rowsOf.includes(table.oid),
+  )
+  return { ...selection, dump: { ...dump, excludeRows: [...(dump.excludeRows ?? []), ...toPatterns(others)] } }
+}
+
 /** Returns the patterns for pg_dump that select `tables` with their partitions and inheritance children. */
 export async function addDescendants(client: Client, tables: readonly string[]): Promise<string[]> {
   const relations = await listSourceRelations(client, { tables })

@@ -4,7 +4,7 @@
  * The backup files are artifacts of the recovery point, so they are replicated, pruned and encrypted like all other
  * artifacts.
  */
-import { rm, writeFile } from 'node:fs/promises'
+import { readFile, rm, truncate, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { parseDurationMs } from '../../../core/format.ts'
 import { type Client, queryRow } from '../../../postgres/connection/client.ts'
@@ -18,11 +18,12 @@ import { run } from '../../../util/process/run.ts'
 import type { RestoreJob, SourcePreflightCheck } from '../../../driver-kit/job.ts'
 import { noteCheck, requiredCheck } from '../../../driver-kit/checks.ts'
 import type { BasebackupConfig } from '../config.ts'
-import type { InstanceDirs, PhysicalEngine } from '../engine.ts'
+import type { ClusterPart, InstanceDirs, PhysicalEngine } from '../engine.ts'
 import { getPhysicalBackup, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
 import { requireSpace, resolveServerBinDir } from '../restore.ts'
 import { MAPS_REMOVED_NOTE, removeVisibilityMaps } from '../visibility-maps.ts'
 import { backup } from './backup.ts'
+import type { PgBackupManifest } from './manifest-program.ts'
 import { listBackupArchives } from './pg-basebackup.ts'
 import {
   listClusterHistories,
@@ -64,7 +65,7 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
         : openEmptyArchive(archive, segmentBytes),
       role,
       database,
-      restoreFiles: (dirs) => restoreFiles(job, dirs),
+      restoreFiles: (dirs, _, part) => restoreFiles(job, dirs, part),
     }
   },
   describeRestore: (manifest) => (listBackupArchives(manifest).length > 1 ? [MAPS_REMOVED_NOTE] : []),
@@ -142,24 +143,30 @@ export async function checkBasebackupSupport(
 }
 
 /** Unpacks the backup, combines it if it is incremental, and prepares the data directory for archive recovery. */
-async function restoreFiles(job: RestoreJob<BasebackupConfig>, { dataDir, workDir }: InstanceDirs): Promise<void> {
+async function restoreFiles(
+  job: RestoreJob<BasebackupConfig>,
+  { dataDir, workDir }: InstanceDirs,
+  part?: ClusterPart,
+): Promise<void> {
   const { osUser } = job.config
   const user = resolvePostgresUser(osUser)
   const archives = listBackupArchives(job.manifest)
   const isChain = archives.length !== 1
   const extractDir = (index: number) => (isChain ? join(workDir, `backup-${index}`) : dataDir)
   // The extracted backups and the combined result are on disk at the same time.
-  if (isChain) await requireSpace(workDir, 2 * job.manifest.sizeBytes)
+  if (isChain) await requireSpace(workDir, 2 * (part?.bytes ?? job.manifest.sizeBytes))
+  const exclusions = (part?.omitted ?? []).map((oid) => `--exclude=base/${oid}/[0-9I]*`)
   for (const [index, archive] of archives.entries()) {
     job.onProgress({ phase: `restore ${archive.part}`, parts: index })
     await makePostgresFolder(extractDir(index), osUser)
     await job.artifacts.feed(archive, {
       program: 'tar',
-      args: ['-x', '-p', '-f', '-', '-C', extractDir(index)],
+      args: ['-x', '-p', '-f', '-', '-C', extractDir(index), ...exclusions],
       user,
       cwd: '/',
     })
   }
+  const omittedFiles = part ? await listOmittedFiles(extractDir(0), part) : []
   if (isChain) {
     job.onProgress({ phase: 'combine' })
     const folders = archives.map((_, index) => extractDir(index))
@@ -169,6 +176,18 @@ async function restoreFiles(job: RestoreJob<BasebackupConfig>, { dataDir, workDi
     for (const folder of folders) await rm(folder, { recursive: true, force: true })
     await removeVisibilityMaps(dataDir)
   }
+
+  // Without these files, the replay would fill each with real zeros up to the first page that it writes.
+  for (const { Path: path = '', Size: size } of omittedFiles) {
+    await writeFile(join(dataDir, path), '', { flag: 'wx', mode: 0o600 })
+    await truncate(join(dataDir, path), size)
+  }
   await writeFile(join(dataDir, 'recovery.signal'), '')
   await giveToPostgres(join(dataDir, 'recovery.signal'), osUser)
+}
+
+/** Lists the files of the omitted databases' relations in an unpacked full backup. */
+async function listOmittedFiles(dir: string, { omitted }: ClusterPart): Promise<PgBackupManifest['Files']> {
+  const { Files: files } = JSON.parse(await readFile(join(dir, 'backup_manifest'), 'utf8')) as PgBackupManifest
+  return files.filter(({ Path: path = '' }) => omitted.includes(Number(/^base\/(\d+)\/\d[\w.]*$/.exec(path)?.[1])))
 }

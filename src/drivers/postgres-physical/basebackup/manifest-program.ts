@@ -22,7 +22,7 @@ export interface BackupManifestSummary {
   missingConfigFiles: string[]
 }
 
-interface PgBackupManifest {
+export interface PgBackupManifest {
   Files: { Path?: string; Size: number }[]
   'WAL-Ranges': { Timeline: number; 'Start-LSN': string; 'End-LSN': string }[]
 }

@@ -110,7 +110,7 @@ export const pgbackrestEngine: PhysicalEngine<PgbackrestConfig> = {
       archive: stanza,
       role,
       database,
-      restoreFiles: (dirs, context) => stanza.restore(reference.label, dirs, context),
+      restoreFiles: (dirs, context, part) => stanza.restore(reference.label, dirs, context, part?.omitted),
       restoreCommand: stanza.restoreCommand,
     }
   },

@@ -141,7 +141,7 @@ const pathOptions = ({ dataDir, workDir }: InstanceDirs) => [
 
 function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
   return {
-    restore(label: string, dirs: InstanceDirs, context: DriverContext): Promise<void> {
+    restore(label: string, dirs: InstanceDirs, context: DriverContext, omitted: number[] = []): Promise<void> {
       const { workDir } = dirs
       // A restore clears the stanza's spool directory. The default directory belongs to the live cluster, and other
       // users cannot access it.
@@ -151,7 +151,7 @@ function createRestoreMethods({ watch, baseOptions }: PgbackrestClient) {
         `--tablespace-map-all=${workDir}/tablespaces`,
       ]
       const args = [`--set=${label}`, '--type=default', '--archive-mode=off', ...paths, ...RESET_MAPPING_OPTIONS]
-      return watch('restore', args, context, { cwd: workDir })
+      return watch('restore', [...args, ...omitted.map((oid) => `--db-exclude=${oid}`)], context, { cwd: workDir })
     },
     restoreCommand(dirs: InstanceDirs): string {
       // Asynchronous mode is off, because its prefetching process would outlive the restored instance.

@@ -7,7 +7,8 @@ import {
   segmentNameAt,
   xidPrecedes,
 } from '../../../../src/postgres/replication/wal-files.ts'
-import { createTally, parseChange, parseRecord } from '../../../../src/failover/lost-writes/wal-scan.ts'
+import { parseChange, parseRecord } from '../../../../src/postgres/replication/waldump.ts'
+import { createTally } from '../../../../src/failover/lost-writes/wal-scan.ts'
 
 /**
  * Recorded output: a commit before the fork, a commit with one committed and one aborted subtransaction, an update, a

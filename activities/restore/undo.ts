@@ -1,0 +1,237 @@
+/** The activities that find a mistake in the WAL, and restore the state before it. The work is in src/restore/undo. */
+import { hash, randomBytes } from 'node:crypto'
+import { basename, join } from 'node:path'
+import type { RestoreInput } from '../../src/contract/restore-request.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
+import {
+  describeCandidate,
+  describeSearchRange,
+  formatUndoCommand,
+  type UndoCandidate,
+} from '../../src/contract/undo.ts'
+import { TEMPORARY_REPOSITORY } from '../../src/contract/wal-recovery.ts'
+import { errors, hasErrorCode } from '../../src/core/errors.ts'
+import { formatTableHistoryCommand } from '../../src/core/shell.ts'
+import { toWarnings, type Warning } from '../../src/core/warnings.ts'
+import { createMarkedDir, removeMarkedDir } from '../../src/driver-kit/scratch-dir.ts'
+import { readHistory } from '../../src/monitoring/status/read-history.ts'
+import { chooseDefaultRoute } from '../../src/restore/history/choose-route.ts'
+import { type CommitStates, captureStates } from '../../src/restore/undo/capture-states.ts'
+import { describeChoice, describeFallback } from '../../src/restore/undo/describe-choice.ts'
+import { estimateLostRows } from '../../src/restore/undo/propose-candidates.ts'
+import { type MistakeSearch, SEARCH_BYTES, searchWal } from '../../src/restore/undo/search-wal.ts'
+import type { ReplayJob } from '../../src/restore/wal/dump-from-wal.ts'
+import { probeDatabase } from '../../src/restore/wal/plan-replay.ts'
+import { createTemporaryRepository } from '../../src/restore/wal/temporary-repository.ts'
+import { readJson, writeDurably } from '../../src/util/filesystem/durable-files.ts'
+import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
+import { openRecoveryPoint, type Services, toCollectorOptions } from '../runtime/services.ts'
+import { readCurrentHistory } from './dump-from-wal.ts'
+import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
+import { listInstanceRecords, recordUnfinishedInstance } from './instance-records.ts'
+import { restoreToNewInstance } from './new-instance.ts'
+
+/** A table restore without a recovery point. Its temporary directories are named `instance` and one more letter. */
+interface UndoRequest
+  extends Pick<
+    RestoreInput,
+    'source' | 'undo' | 'where' | 'revert' | 'allRows' | 'relatedTables' | 'repository' | 'jobs'
+  > {
+  tables: string[]
+  instance: string
+  owner?: string
+}
+
+/** Without `report`, the restore goes on with the dumps. `host` is the worker that has the instance. */
+interface UndoOutcome {
+  report?: RestoreReport
+  notes: string[]
+  warnings?: Warning[]
+  host?: string
+}
+
+/** Creates the activities. They must run on the host of the physical source, if it has one. */
+export function createUndoActivities(services: Services) {
+  const options = toCollectorOptions(services)
+  return {
+    /**
+     * Searches the WAL, and restores the state before the first proposed transaction that has something to undo.
+     *
+     * @throws NOT_FOUND if the named transaction is not in the searched WAL, or the tables did not exist before it.
+     */
+    undoTransaction: withContext(async (request: UndoRequest, context): Promise<UndoOutcome> => {
+      const { source, repository, undo } = request
+      const live = await probeDatabase(options, source)
+      if (undo === undefined && (live.state === 'missing' || live.state === 'unreachable')) return { notes: [] }
+      const moment = { source, repository, host: context.host, time: new Date().toISOString() }
+      const { history } = await readCurrentHistory(services, { ...moment, switchWal: live.state !== 'unreachable' })
+      if (undo === undefined && chooseDefaultRoute(history, live).kind !== 'dump') return { notes: [] }
+
+      return withScratchJob(services, context, request, 'f', async (job) => {
+        const found = await searchWal(job, history, request)
+        const { completeAt } = found.window
+        const isBehind = !services.config.asOf && Date.parse(completeAt) < Date.parse(moment.time)
+        const warning = `The commits after ${completeAt} were not searched, because their WAL is not stored yet`
+        const warnings = toWarnings('wal-missing', isBehind && undo === undefined ? warning : undefined)
+        return { ...(await tryCandidates(services, context, request, found)), warnings }
+      })
+    }),
+
+    /** Returns a warning if the likely mistake precedes `time`, and is much larger than the `rows` that come back. */
+    findEarlierMistake: withContext(
+      async (request: UndoRequest & { time: string; rows: number }, context): Promise<Warning[]> => {
+        const { source, repository, tables, revert, time, rows } = request
+        const history = await readHistory(options, source, { repository, host: context.host })
+        const { proposed } = await withScratchJob(services, context, request, 'f', (job) =>
+          searchWal(job, history, { ...request, maxBytes: SEARCH_BYTES.min }),
+        )
+        const count = (candidate: UndoCandidate) => (revert ? candidate.updated : estimateLostRows(candidate))
+        const last = proposed.filter(count).sort((a, b) => b.time.localeCompare(a.time))[0]
+        if (!last || Date.parse(last.time) > Date.parse(time) || count(last) <= 2 * rows) return []
+        const command = formatUndoCommand({ source, tables, revert }, last.xid)
+        return toWarnings(
+          'point-choice',
+          `The requested time is after a loss. ${describeCandidate(last)}. To undo that: ${command}`,
+        )
+      },
+    ),
+  }
+}
+
+async function tryCandidates(
+  services: Services,
+  context: AttemptContext,
+  request: UndoRequest,
+  found: MistakeSearch,
+): Promise<UndoOutcome> {
+  const candidates = request.undo === undefined ? found.proposed : [requireNamed(request, found)]
+  const refusals: unknown[] = []
+  for (const [index, chosen] of candidates.entries()) {
+    const states = { ...(await provideStates(services, context, request, found, chosen)), candidate: chosen }
+    // An older transaction may precede a column that the request names.
+    const report = await restoreStateBefore(services, context, request, states).catch((error: unknown) => {
+      if (!hasErrorCode(error, 'INPUT_INVALID') || refusals.push(error) === candidates.length) throw error
+    })
+    const choice = { chosen, skipped: candidates.slice(0, index), otherTables: states.others }
+    if (report) return { report, notes: describeChoice(request, found, choice) }
+  }
+  return { notes: describeFallback(request, found) }
+}
+
+function requireNamed({ source, tables, undo }: UndoRequest, { named, search }: MistakeSearch): UndoCandidate {
+  if (named) return named
+  throw errors.notFound(
+    [
+      `No committed transaction ${undo} has deleted, updated or dropped anything in ${source}`,
+      ...describeSearchRange(search),
+    ].join('. '),
+    {
+      object: undo,
+      next: `choose one from ${formatTableHistoryCommand(source, tables[0] ?? '')}, or replace --undo with --time`,
+    },
+  )
+}
+
+/** Runs `use` with a directory of this attempt, and removes it. */
+async function withScratchJob<T>(
+  services: Services,
+  context: AttemptContext,
+  { source, instance }: UndoRequest,
+  letter: string,
+  use: (job: ReplayJob) => Promise<T>,
+): Promise<T> {
+  const driver = await services.repositoryDriver(source, context.host)
+  const location = { instance, dir: instanceDir(services, source, instance + letter) }
+  return withAttemptInstance(context, driver, location, async ({ dir }) => {
+    const onCreated = () => recordUnfinishedInstance(context, source, instance, dir)
+    await createMarkedDir(dir).then(onCreated)
+    const result = await use({ ...toCollectorOptions(services), ...context, dir, onCreated })
+    await removeMarkedDir(dir)
+    return result
+  })
+}
+
+const STATES_FILE = 'states.json'
+/** The time after its last use for which a worker keeps the states of a transaction. */
+const STATES_EXPIRY = '1h'
+
+/** Returns the states from an earlier preview of the same transaction, or captures them. */
+async function provideStates(
+  services: Services,
+  context: AttemptContext,
+  request: UndoRequest,
+  found: MistakeSearch,
+  candidate: UndoCandidate,
+): Promise<CommitStates & { dir: string }> {
+  const { source, tables } = request
+  const withRelated = request.relatedTables !== false
+  const { lsn, time, isPartial } = candidate
+  const names = tables.map((name) => name.replace(/^public\./, '')).sort()
+  const key = hash('sha256', JSON.stringify([source, found.window.systemId, lsn, time, isPartial, names, withRelated]))
+  const keep = (dir: string) => recordUnfinishedInstance(context, source, key, dir, STATES_EXPIRY)
+
+  for (const { dir, recoveryPoint, expiresAt = '' } of await listInstanceRecords(services, [context.host])) {
+    const isUsable = recoveryPoint === key && Date.parse(expiresAt) > Date.now()
+    const states = isUsable && (await readJson<CommitStates>(join(dir, STATES_FILE)))
+    if (!states) continue
+    await keep(dir)
+    return { ...states, dir }
+  }
+
+  // The name lacks the ID of the run, whose leftovers are removed when it ends.
+  const dir = instanceDir(services, source, `pitr-undo${randomBytes(6).toString('hex')}`)
+  try {
+    await createTemporaryRepository(dir)
+    await keep(dir)
+    const capture = { found, candidate, tables, withRelated, into: dir }
+    const states = await withScratchJob(services, context, request, 'w', (job) => captureStates(job, capture))
+    await writeDurably(join(dir, STATES_FILE), JSON.stringify(states))
+    await keep(dir)
+    return { ...states, dir }
+  } catch (error) {
+    await removeMarkedDir(dir)
+    throw error
+  }
+}
+
+/** Returns undefined, and leaves no instance, if a proposed transaction has nothing to undo for the request. */
+async function restoreStateBefore(
+  services: Services,
+  context: AttemptContext,
+  { undo: named, jobs, ...request }: UndoRequest,
+  states: CommitStates & { dir: string; candidate: UndoCandidate },
+): Promise<RestoreReport | undefined> {
+  const { source, tables, instance, revert } = request
+  const { candidate, unknown } = states
+  if (unknown.length > 0 && named === undefined) return undefined
+  if (unknown.length > 0)
+    throw errors.notFound(
+      `Before transaction ${named}, ${source} had no table ${unknown[0]} whose rows are in the WAL`,
+      {
+        object: unknown[0],
+        next: 'use the name that it had then. For an unlogged table, leave out --undo',
+      },
+    )
+
+  const point = { source, id: states.before, repository: TEMPORARY_REPOSITORY + basename(states.dir) }
+  const allRows = request.allRows || (candidate.ddl !== undefined && !revert) || undefined
+  const report = await restoreToNewInstance(
+    services,
+    { ...request, ...point, allRows, states },
+    {
+      ...(await openRecoveryPoint(services, point, context.signal)),
+      context,
+      options: { tables, jobs },
+      dir: instanceDir(services, source, instance),
+    },
+  )
+
+  const hasRows = report.tables?.some(({ isUnchanged }) => !isUnchanged)
+  const isUpdate = report.undo?.changed && candidate.updated > estimateLostRows(candidate)
+  if (named !== undefined || hasRows || isUpdate)
+    return { ...report, warnings: [...states.warnings, ...(report.warnings ?? [])] }
+  await (await services.repositoryDriver(source, context.host)).destroy({
+    dir: instanceDir(services, source, report.instance),
+  })
+  return undefined
+}

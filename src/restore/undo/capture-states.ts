@@ -1,0 +1,205 @@
+/**
+ * Dumps some tables just before a commit and just after it. The two dumps differ by exactly that transaction. They have
+ * all definitions, but only the rows that a repair needs, so they stay in a temporary repository.
+ */
+import { basename } from 'node:path'
+import type { UndoCandidate } from '../../contract/undo.ts'
+import type { ReplayPlan } from '../../contract/wal-recovery.ts'
+import { errors, hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
+import { findNewestPoint } from '../../core/points/selection-rules.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
+import type { CommitReplayRequest } from '../../driver-kit/capabilities.ts'
+import { createMarkedDir } from '../../driver-kit/scratch-dir.ts'
+import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { readTableFiles } from '../../postgres/backup/table-files.ts'
+import { type Client, queryValue, withDatabase } from '../../postgres/connection/client.ts'
+import { withRestoredSession } from '../../postgres/restore/restore-sessions.ts'
+import { chooseRecoveryPoint, listChoiceWarnings } from '../choose-point.ts'
+import { isOfCluster } from '../history/recovery-history.ts'
+import { openSourceRepositories } from '../source-repositories.ts'
+import { listReferencingTables } from '../tables/related-tables.ts'
+import { findTable } from '../tables/table-info.ts'
+import { dumpDatabase, openPoint, type ReplayJob, type StoredPoint, withBaseBackup } from '../wal/dump-from-wal.ts'
+import { openTemporaryRepository } from '../wal/temporary-repository.ts'
+import type { WalTransaction } from './read-transactions.ts'
+import type { MistakeSearch } from './search-wal.ts'
+import { listTableParts } from './searched-tables.ts'
+import { type ChangedTable, hasHiddenUpdates, saveUpdatedRows } from './updated-rows.ts'
+
+/** The states around one commit. Table names are normalized by `unquoteKeywords`. */
+export interface CommitStates {
+  /** The IDs of the two dumps. */
+  before: string
+  after: string
+  /** The requested names that matched no logged table before the commit. */
+  unknown: string[]
+  /** The tables that refer to the requested ones. Those that the transaction has not changed are dumped empty. */
+  related: string[]
+  /** The further tables in which it deleted or updated rows. */
+  others: string[]
+  /** The names of the files of `saveUpdatedRows`, by table. */
+  updatedRows: Record<string, string>
+  warnings: Warning[]
+}
+
+/** The tables and the commit to capture. `into` is the directory of an empty temporary repository. */
+interface CaptureRequest {
+  found: MistakeSearch
+  candidate: UndoCandidate
+  tables: readonly string[]
+  withRelated: boolean
+  into: string
+}
+
+const PARTIAL_WARNING =
+  'The transaction may have begun before the searched WAL. If it changed keys, or updated a table without a key, such rows can come back as duplicates'
+
+/** Replays the server in `job.dir`, dumps both states, and removes the server. */
+export async function captureStates(job: ReplayJob, request: CaptureRequest): Promise<CommitStates> {
+  const { history, window, database: oid, repository } = request.found
+  const { source, walSource = '', bases, points } = history
+  const { lsn, time } = request.candidate
+  const { timeline } = window
+  const among = bases.flatMap((base) => (isOfCluster(base, window.systemId) ? base.id : []))
+  const chosen = await chooseRecoveryPoint(openSourceRepositories(job, walSource, { host: job.host, repository }), {
+    target: { lsn, timeline },
+    among,
+  })
+  const base = { source: walSource, id: chosen.id, repository: chosen.repository ?? repository }
+  const dumpId = findNewestPoint(points)?.id
+  const dump =
+    dumpId === undefined
+      ? undefined
+      : await openPoint(job, { source, id: dumpId, repository }).catch(ignoreErrorCodes('NOT_FOUND'))
+  const plan = {
+    source,
+    oid,
+    base,
+    timeline,
+    time,
+    stopTime: time,
+    dumpId: repository === undefined ? dumpId : undefined,
+  }
+
+  return withBaseBackup(job, base, async (stored, driver) => {
+    const replay = async (onlyDatabase: CommitReplayRequest['onlyDatabase']) => {
+      const { signal, onProgress, dir } = job
+      await createMarkedDir(dir)
+      await job.onCreated?.()
+      const { states, ...readers } = await createStateReaders(job, request, plan, stored)
+      const commit = { ...stored, ...readers, signal, onProgress, dir, lsn, timeline, onlyDatabase }
+      await driver.pointInTime?.replayCommit?.(commit).finally(() => driver.destroy({ dir }))
+      return {
+        ...states,
+        warnings: [
+          ...listChoiceWarnings(chosen),
+          ...toWarnings('not-checked', request.candidate.isPartial && PARTIAL_WARNING),
+        ],
+      }
+    }
+
+    // Without the other databases, a replay fails if `full_page_writes` was off, or if one was cloned during the backup.
+    const bytes = dump ? readRecordedSource(dump.manifest).database.bytes : stored.manifest.sizeBytes
+    return replay({ oid, bytes }).catch((error: unknown) => {
+      if (job.signal.aborted || !hasErrorCode(error, 'INTEGRITY', 'PROCESS_FAILED', 'SOURCE_UNREACHABLE')) throw error
+      return replay(undefined)
+    })
+  })
+}
+
+const HAS_LOCKS_SQL = `select exists (select from pg_locks l where l.database = $1 and l.mode = 'AccessExclusiveLock')`
+
+/** Returns the callbacks of a replay, which fill in `states`. */
+async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan: ReplayPlan, base: StoredPoint) {
+  const { found, candidate, into: dir } = request
+  const transaction = found.transactions.get(candidate.xid) as WalTransaction
+  const repository = await openTemporaryRepository(dir)
+  const states: CommitStates = {
+    before: '',
+    after: '',
+    unknown: [],
+    related: [],
+    others: [],
+    updatedRows: {},
+    warnings: [],
+  }
+  let name = ''
+  let dumped: string[] = []
+
+  const withSession = <T>(server: string, use: (client: Client) => Promise<T>) =>
+    withRestoredSession(withDatabase(server, name), job.signal, use)
+  const dump = async (connection: string) => {
+    const rowsOf = listTableParts(await withSession(connection, readTableFiles), dumped).map(({ oid }) => oid)
+    const server = { connection, base, endsAtDrop: false }
+    const saved = await repository.save({ source: plan.source, driver: 'postgres-logical' }, job, (id, sink) =>
+      dumpDatabase(job, server, { ...plan, name }, { id, sink, attempt: 1, rowsOf }),
+    )
+    return saved.manifest
+  }
+
+  const readBefore: CommitReplayRequest['readBefore'] = async (paused, promoteCopy) => {
+    name = await queryValue(paused, 'select d.datname::text from pg_database d where d.oid = $1', plan.oid)
+    if (!name)
+      throw errors.notFound(`The server had no database ${plan.source} at ${plan.time}`, { object: plan.source })
+
+    // pg_dump would wait for ever for a table that DDL has locked.
+    let copy = (await queryValue<boolean>(paused, HAS_LOCKS_SQL, plan.oid)) ? await promoteCopy() : undefined
+    const { needed, related, ...names } = await withSession(copy ?? paused, (client) =>
+      selectTables(client, request, transaction),
+    )
+    dumped = needed.map(({ table }) => table.name)
+    for (const changed of needed.filter((table) => hasHiddenUpdates(transaction, table))) {
+      copy ??= await promoteCopy()
+      // Only a truncation loses the rows of the file that it removes.
+      const isEmptied = candidate.ddl === 'truncated' || candidate.ddl === 'dropped'
+      const search = {
+        reader: found.reader,
+        transaction: isEmptied ? transaction : { ...transaction, removed: [] },
+        dir,
+      }
+      const path = await withSession(copy, (client) => saveUpdatedRows(client, search, changed))
+      states.updatedRows[unquoteKeywords(changed.table.name)] = basename(path)
+    }
+
+    // The settings of the source may exclude a table.
+    const { id, content } = await dump(copy ?? paused)
+    const defined = new Set(Object.keys({ ...content?.columns, ...content?.tables }).map(unquoteKeywords))
+    Object.assign(states, names, {
+      before: id,
+      related: related.filter((table) => defined.has(unquoteKeywords(table))),
+    })
+  }
+  const readAfter = async (connection: string) => {
+    states.after = (await dump(connection)).id
+  }
+  return { states, readBefore, readAfter }
+}
+
+/** Finds the tables whose rows are needed: the requested ones, and those that refer to them and were changed too. */
+async function selectTables(before: Client, { tables, withRelated }: CaptureRequest, transaction: WalTransaction) {
+  const files = await readTableFiles(before)
+  const isChanged = (file: number) =>
+    transaction.files.has(file) || transaction.removed.some((old) => old.file === file)
+  const describe = async (typed: string): Promise<ChangedTable | undefined> => {
+    const table = await findTable(before, typed)
+    if (!table || !files[table.name]) return undefined
+    return { table, oids: new Map(listTableParts(files, [table.name]).map(({ file, oid }) => [file, oid])) }
+  }
+
+  const requested = await Array.fromAsync(tables, describe)
+  const referring = withRelated ? await listReferencingTables(before, tables) : []
+  const related = (await Array.fromAsync(referring, describe)).filter((table) => table !== undefined)
+  const needed = [
+    ...requested.filter((table) => table !== undefined),
+    ...related.filter(({ oids }) => transaction.isPartial || [...oids.keys()].some(isChanged)),
+  ]
+  return {
+    needed,
+    unknown: tables.filter((_, index) => !requested[index]),
+    related: related.map(({ table }) => table.name),
+    others: Object.entries(files).flatMap(([name, [, file]]) =>
+      isChanged(file) && !needed.some(({ oids }) => oids.has(file)) ? name : [],
+    ),
+  }
+}

@@ -1,0 +1,84 @@
+/** Searches real WAL for the transactions of a table, in more segments than are read at once. */
+import { copyFile, readdir } from 'node:fs/promises'
+import { join } from 'node:path'
+import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
+import { describeChange } from '../../../src/contract/undo.ts'
+import { createSilentContext } from '../../../src/core/progress.ts'
+import type { PitrBase } from '../../../src/core/wal/pitr-plan.ts'
+import { openSegmentReader } from '../../../src/drivers/postgres-physical/segment-reader.ts'
+import { queryValue, withClient } from '../../../src/postgres/connection/client.ts'
+import { findCandidates } from '../../../src/restore/undo/find-candidates.ts'
+import { readLiveCatalog, SearchedTables } from '../../../src/restore/undo/searched-tables.ts'
+
+describe.each([14, 18, 19] as const)('the search of the WAL of PostgreSQL %i', { timeout: 120_000 }, (version) => {
+  let cluster: Cluster
+  let start: string
+  let segments: string[]
+  let searches = 0
+
+  beforeAll(async () => {
+    const settings = { wal_keep_size: '1GB', max_prepared_transactions: '2' }
+    cluster = await createCluster({ version, initdb: ['--wal-segsize=1'], settings })
+    start = await queryValue(cluster.connection(), 'select pg_current_wal_lsn()::text')
+    for (const sql of [
+      'create table t (id int primary key, a text, b int); insert into t select generate_series(1, 1000); create table filler (); checkpoint',
+      `begin; savepoint a; delete from t where id <= 100; release a; savepoint b; delete from t; rollback to b;
+        ${'insert into filler default values; select pg_switch_wal();'.repeat(70)} delete from t where id <= 150; commit`,
+      'checkpoint',
+      `begin; update t set b = 1; prepare transaction 'x'`,
+      `commit prepared 'x'`,
+      'vacuum full t',
+      'delete from t where id > 990',
+      'vacuum t',
+      'reindex table t',
+      'alter table t alter b type bigint',
+      'alter table t drop a',
+      'truncate filler, t',
+    ])
+      await cluster.query(sql)
+    const last = await queryValue(cluster.connection(), 'select pg_walfile_name(pg_switch_wal())')
+    segments = (await readdir(join(cluster.dataDir, 'pg_wal'))).filter((name) => name <= last)
+  }, 120_000)
+  afterAll(() => cluster?.destroy())
+
+  async function search({ maxBytes = 2 ** 30, missing = '' } = {}) {
+    const time = new Date().toISOString()
+    const reader = await openSegmentReader({
+      ...createSilentContext(),
+      listing: { segmentBytes: 2 ** 20, histories: {}, segments: segments.map((wal) => ({ wal, storedAt: time })) },
+      timeline: 1,
+      base: { lsnStop: start } as PitrBase,
+      fetch: (wal, to) => copyFile(join(cluster.dataDir, 'pg_wal', wal), to).then(() => wal !== missing),
+      walDir: join(cluster.dir, `search-${++searches}`),
+      binDir: cluster.binDir,
+    })
+    const live = await withClient(cluster.connection(), {}, readLiveCatalog)
+    const scope = { reader, database: live.oid, tables: new SearchedTables(['t'], live), maxBytes }
+    return (await findCandidates({ ...createSilentContext(), ...scope, start: { lsn: start, time }, end: time })).search
+  }
+
+  it('counts what was committed, and tells maintenance from losses', async () => {
+    const { candidates, ...rest } = await search()
+    expect(candidates.map(describeChange).reverse()).toEqual([
+      'deleted 150 rows of public.t',
+      'updated 850 rows of public.t',
+      'rewrote public.t',
+      'deleted 10 rows of public.t',
+      'changed the columns of public.t',
+      'dropped a column of public.t',
+      'truncated public.t',
+    ])
+    expect(rest).toMatchObject({ isComplete: true, limits: [] })
+  })
+
+  it('says that it has not seen all, if its limit or a missing segment stops it', async () => {
+    const broken = await search({ missing: segments.at(-68) })
+    for (const { candidates, isComplete } of [await search({ maxBytes: 1 }), broken])
+      expect([candidates.map(describeChange).at(-1), isComplete]).toEqual([
+        'deleted at least 50 rows of public.t',
+        false,
+      ])
+    expect(broken.limits).toEqual([expect.stringContaining('is missing')])
+  })
+})

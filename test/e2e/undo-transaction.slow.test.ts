@@ -1,0 +1,154 @@
+/** Repairs tables without a time, by finding the mistake in the streamed WAL. Each test has its own tables. */
+import { readdir } from 'node:fs/promises'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { queryColumn, queryValue } from '../../src/postgres/connection/client.ts'
+import { expectAccessible, openBrowser } from '../support/browser.ts'
+import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
+import { confirmRepair, previewRepair } from '../support/undo.ts'
+
+let site: ContinuousInstallation
+
+/** Runs each text in a transaction of its own. */
+async function sql(...texts: string[]): Promise<void> {
+  for (const text of texts) await site.cluster.query(text, 'orders')
+}
+const count = (from: string) =>
+  queryValue<number>(site.cluster.connection('orders'), `select count(*)::int from public.${from}`)
+const preview = (table: string, ...options: string[]) => previewRepair(site, table, ...options)
+const repair = async (table: string, ...options: string[]) => confirmRepair(site, await preview(table, ...options))
+const fill = (table: string, from: number, to: number) =>
+  `insert into ${table} select n, 'note ' || n, n from generate_series(${from}, ${to}) n`
+const create = (table: string) =>
+  `create table ${table} (id int primary key, note text, price int); ${fill(table, 1, 100)}`
+const listKeptStates = async () => (await readdir(site.tempDir)).filter((name) => name.startsWith('pitr-'))
+
+beforeAll(async () => {
+  site = await openContinuous()
+  await sql('create database billing')
+  await site.cluster.query(create('bills'), 'billing')
+  await sql(
+    ...['carts', 'records', 'contacts', 'prices', 'wide', 'queue', 'stock', 'clicks'].map(create),
+    'create table lines (cart int references carts on delete cascade on update cascade); insert into lines select id from carts',
+  )
+  await site.install()
+  await site.cluster.query(`update bills set note = 'replayed into zeros'`, 'billing')
+}, 400_000)
+afterAll(() => site?.discardInstances('orders').finally(site.close))
+
+describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
+  it('brings back the rows of one DELETE with their cascade, and no others', async () => {
+    await sql(
+      `${fill('carts', 101, 120)}; insert into lines values (120), (120)`,
+      'delete from carts where id = 1',
+      `update carts set id = 0 where id = 2; update carts set id = 500 where id = 3; delete from carts where id > 50; ${fill('carts', 900, 900)}`,
+      'delete from carts where id = 4',
+      'begin; delete from carts; rollback',
+    )
+    const first = await preview('carts')
+    expect(first.text).toMatch(/At \S+Z, transaction \d+ deleted 71 rows and updated 2 rows of public.carts\./)
+    expect(first.text).toMatch(/^public.carts +119 +73 +71 +2 +0\npublic.lines .* 101 +55 +53 +2 /m)
+
+    const kept = await listKeptStates()
+    const second = await preview('public.carts', '--undo', String(first.undo?.xid))
+    expect([second.id, await listKeptStates()]).toEqual([first.id, kept])
+    expect(await confirmRepair(site, second)).not.toContain('unknown')
+    const ids = await queryColumn(
+      site.cluster.connection('orders'),
+      'select id from public.carts where id not between 5 and 120 order by 1',
+    )
+    expect([ids, await count('carts'), await count('lines')]).toEqual([[0, 3, 900], 119, 100])
+
+    const again = await preview('carts')
+    expect([again.undo, again.text]).toEqual([undefined, expect.stringContaining('of public.carts (undone)')])
+  })
+
+  it('proposes --revert for an UPDATE, keeps the edits around it, and does not propose its own repair', async () => {
+    await sql(
+      `${fill('records', 101, 120)}; update records set note = 'earlier' where id = 1`,
+      `update records set note = 'wrong' where id <> 2`,
+      `update records set note = 'later' where id in (2, 3)`,
+    )
+    expect((await preview('records')).text).toMatch(
+      /holdfast restore orders --table public.records --revert note --undo \d+$/,
+    )
+    expect(await repair('records', '--revert', 'note')).toMatch(/reverted 118 rows.*safety backup/s)
+    const notes = [`'note ' || id`, `'earlier'`, `'later'`].map((note) => count(`records where note = ${note}`))
+    expect(await Promise.all(notes)).toEqual([117, 1, 2])
+
+    await site.catchUp()
+    const { stdout } = await site.cli('point', 'history', 'orders', 'records')
+    expect(stdout).toMatch(
+      /updated 119 rows of public.records \(undone\).*updated 118 rows of public.records \(a repair\)/s,
+    )
+  })
+
+  it('tries the next candidate for --where, also in a file between two rewrites', async () => {
+    await sql(
+      'delete from contacts where id > 40',
+      'vacuum full contacts',
+      'delete from contacts where id <= 5',
+      'vacuum full contacts',
+    )
+    const found = await preview('contacts', '--where', 'id <= 3')
+    expect(found.text).toMatch(/deleted 5 rows.*deleted 60 rows of public.contacts, but none of that matches/s)
+    await confirmRepair(site, found)
+    expect(await count('contacts')).toBe(38)
+  })
+
+  it('recreates a dropped table as it was at the drop, even if no dump has it', async () => {
+    await sql(
+      fill('prices', 101, 120),
+      'delete from prices where id <= 30',
+      'drop table prices',
+      create('newcomer'),
+      'drop table newcomer',
+    )
+    expect(await repair('prices')).toContain('created public.prices with 90 rows')
+    expect(await repair('newcomer')).toContain('created public.newcomer with 100 rows')
+  })
+
+  it('puts the values of a dropped column into a side table', async () => {
+    await sql(fill('wide', 101, 120), 'alter table wide drop note', 'alter table wide add note text')
+    // The run is degraded, because the live table still lacks the values.
+    const side = /created public.(wide_recovered_\w+)/.exec(await confirmRepair(site, await preview('wide'), 3))?.[1]
+    expect(await count(`${side} where note = 'note ' || id`)).toBe(120)
+  })
+
+  it('uses the dumps after a loop of small transactions, and counts the newer rows as unknown', async () => {
+    await sql(
+      'do $$ begin for n in 1..40 loop delete from queue where id = n; commit; end loop; end $$',
+      'vacuum full queue',
+    )
+    const found = await preview('queue')
+    expect(found.text).toMatch(/No transaction in the WAL stands out.*:00Z: \d+ rows? in \d+ transaction/s)
+    expect(found.text).toMatch(/^public.queue +100 +40 +40 +unknown /m)
+    expect(await confirmRepair(site, found)).toContain('is unknown')
+  })
+
+  it('warns of a time after a TRUNCATE, and refuses an unknown transaction', async () => {
+    await sql(fill('stock', 101, 120), `truncate stock; ${fill('stock', 200, 201)}`, 'cluster stock using stock_pkey')
+    const late = await site.cli('restore', 'orders', '--table', 'stock', '--time', new Date().toISOString())
+    expect([late.code, late.stdout]).toEqual([3, expect.stringMatching(/is after a loss.*truncated public.stock/)])
+    const unknown = await site.cli('restore', 'orders', '--table', 'stock', '--undo', '99999')
+    expect(unknown.stderr).toMatch(/No committed transaction 99999.*Searched/)
+    expect(await repair('stock')).toContain('inserted 120 missing rows')
+  })
+
+  it('lists the transactions of the open segment on the page, where a click starts the repair', async () => {
+    await sql('update clicks set price = 0')
+    await site.catchUp()
+    const browser = await openBrowser()
+    onTestFinished(() => browser.close())
+    const page = await browser.newPage()
+    page.setDefaultTimeout(180_000)
+    const link = /http\S+/.exec((await site.cli('sign-in')).stdout)?.[0] ?? ''
+    await page.request.post(new URL('/sign-in/link', link).href, {
+      form: Object.fromEntries(new URL(link).searchParams),
+    })
+    await page.goto(new URL('/sources/orders/tables?table=public.clicks', link).href)
+    await expectAccessible(page)
+    for (const name of ['Preview the undo', 'Preview the old values', 'Copy back to the live database'])
+      await page.getByRole('button', { name }).click()
+    await page.getByText('A safety backup of the live data is taken first').waitFor()
+  })
+})

@@ -1,0 +1,55 @@
+/** Checks which transactions a repair without a time proposes. */
+import { expect, it } from 'vitest'
+import type { UndoCandidate, WalSearch } from '../../../../src/contract/undo.ts'
+import type { TableDrop } from '../../../../src/core/points/table-history.ts'
+import { isLossBeyondSearch, markRepairs, proposeCandidates } from '../../../../src/restore/undo/propose-candidates.ts'
+
+const at = (minute: number) => new Date(Date.UTC(2026, 0, 15, 12, minute)).toISOString()
+
+/** The changes are a minute apart, oldest first, and their IDs count from 1. */
+function buildSearch(changes: Partial<UndoCandidate>[]): WalSearch {
+  const candidates = changes
+    .map((change, index) => ({
+      xid: index + 1,
+      lsn: '0/0',
+      time: at(index),
+      table: 'public.t',
+      deleted: 0,
+      updated: 0,
+      ...change,
+    }))
+    .reverse()
+  const sum = (field: 'deleted' | 'updated') => candidates.reduce((rows, candidate) => rows + candidate[field], 0)
+  const totals = { deleted: sum('deleted'), updated: sum('updated') }
+  return { candidates, totals, minutes: [], from: at(0), to: at(60), bytes: 1, isComplete: true, limits: [] }
+}
+const propose = (search: WalSearch, scope = {}) => proposeCandidates(search, scope).map(({ xid }) => xid)
+const repeat = (change: Partial<UndoCandidate>) => Array.from({ length: 6 }, () => change)
+
+it.each<[string, Partial<UndoCandidate>[], number[]]>([
+  ['the larger of two deletions first', [{ deleted: 120 }, { deleted: 20 }], [1, 2]],
+  ['a recent deletion before an old one', [{ deleted: 300, time: at(-7200) }, { deleted: 100 }], [2, 1]],
+  ['the only deletion, even of one row', [{ deleted: 1 }], [1]],
+  ['no batch of a loop', repeat({ deleted: 1000 }), []],
+  ['no small change beside a loop', [...repeat({ deleted: 1 }), { deleted: 4 }, { updated: 2 }], []],
+  ['no maintenance and no harmless migration', [{ ddl: 'rewritten' }, { ddl: 'altered' }], []],
+  ['no routine truncation', repeat({ ddl: 'truncated' }), []],
+  ['a drop before an earlier, larger deletion', [{ deleted: 500 }, { ddl: 'dropped' }], [2, 1]],
+  ['lost rows before a larger update', [{ deleted: 50 }, { updated: 5000 }], [1, 2]],
+  ['a large update before a few lost rows', [{ updated: 5000 }, { deleted: 2 }], [1, 2]],
+])('proposes %s', (_, changes, expected) => {
+  expect(propose(buildSearch(changes))).toEqual(expected)
+})
+
+it('proposes a reverted transaction again only for another column, and never the revert itself', () => {
+  const repair = { at: at(1), xid: 2, tables: ['public.t'], undone: { xid: 1, columns: ['note'] } }
+  const search = markRepairs(buildSearch([{ updated: 100 }, { updated: 100 }]), [repair], ['t'])
+  expect([propose(search, { revert: ['NOTE'] }), propose(search, { revert: ['price'] })]).toEqual([[], [1]])
+})
+
+it('leaves a much larger loss from before the WAL to the dumps', () => {
+  const search = buildSearch([{ deleted: 12 }])
+  const isBeyond = (before: number, minute: number) =>
+    isLossBeyondSearch(search, search.candidates, { before, after: 0, from: { createdAt: at(minute) } } as TableDrop)
+  expect([isBeyond(5000, -60), isBeyond(50, -60), isBeyond(5000, 0)]).toEqual([true, false, false])
+})
