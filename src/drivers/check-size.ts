@@ -1,5 +1,6 @@
 /** Compares the size of a new backup, and the rows of its tables, with the earlier backups of its source. */
-import type { Manifest, PointSummary, Repair, TableWatch } from '../core/records/schemas.ts'
+import type { Repair } from '../core/records/repair.ts'
+import type { Manifest, PointSummary, TableWatch } from '../core/records/schemas.ts'
 import { listRepairs } from '../core/points/repairs.ts'
 import { checkShrink, listComparableBackups, type MeasuredPoint, type TableFindings } from '../core/retention/shrink.ts'
 import { countRootRows, findRootTable } from '../core/points/table-history.ts'

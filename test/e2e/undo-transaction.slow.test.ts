@@ -1,5 +1,6 @@
 /** Repairs tables without a time, by finding the mistake in the streamed WAL. Each test has its own tables. */
-import { readdir } from 'node:fs/promises'
+import { readdir, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { queryColumn, queryValue } from '../../src/postgres/connection/client.ts'
 import { expectAccessible, openBrowser } from '../support/browser.ts'
@@ -25,9 +26,9 @@ const listKeptStates = async () => (await readdir(site.tempDir)).filter((name) =
 beforeAll(async () => {
   site = await openContinuous()
   await sql('create database billing')
-  await site.cluster.query(create('bills'), 'billing')
+  for (const table of ['bills', 'untouched']) await site.cluster.query(create(table), 'billing')
   await sql(
-    ...['carts', 'records', 'contacts', 'prices', 'wide', 'queue', 'stock', 'clicks'].map(create),
+    ...['carts', 'records', 'contacts', 'prices', 'wide', 'queue', 'stock', 'clicks', 'moved'].map(create),
     'create table lines (cart int references carts on delete cascade on update cascade); insert into lines select id from carts',
   )
   await site.install()
@@ -150,5 +151,23 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     for (const name of ['Preview the undo', 'Preview the old values', 'Copy back to the live database'])
       await page.getByRole('button', { name }).click()
     await page.getByText('A safety backup of the live data is taken first').waitFor()
+  })
+
+  it('undoes a prepared transaction from before a promotion, in WAL without full-page writes', async () => {
+    await site.cluster.query('alter system set full_page_writes = off')
+    await site.cluster.query('alter system set max_prepared_transactions = 1')
+    await site.cluster.stop().then(() => site.cluster.start())
+    // This page cannot be replayed unless the other database is restored too.
+    await site.cluster.query('insert into untouched values (0)', 'billing')
+    await sql(`begin; truncate moved; prepare transaction 'mistake'`, `commit prepared 'mistake'`)
+
+    await site.cluster.stop()
+    await writeFile(join(site.cluster.dataDir, 'standby.signal'), '')
+    await site.cluster.start()
+    await sql('select pg_promote()', fill('moved', 200, 200))
+    await site.catchUp()
+    const found = await preview('moved')
+    expect(found.undo, found.text).toMatchObject({ ddl: 'truncated' })
+    expect(await confirmRepair(site, found)).toContain('inserted 100 missing rows')
   })
 })

@@ -3,7 +3,8 @@
  * before it still contain the mistake that it corrected.
  */
 import { formatShortList } from '../format.ts'
-import type { ForkMark, PointSummary, Repair } from '../records/schemas.ts'
+import type { Repair } from '../records/repair.ts'
+import type { ForkMark, PointSummary } from '../records/schemas.ts'
 import { describeVerificationFailure } from './verification-failures.ts'
 import { toWarnings, type Warning } from '../warnings.ts'
 import { isRegularBackup } from './ids.ts'

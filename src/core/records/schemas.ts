@@ -10,6 +10,7 @@ import { POINT_KINDS } from '../points/ids.ts'
 import type { VerificationDepth } from '../points/verification-depths.ts'
 import type { WalReplay } from '../wal/wal-replay.ts'
 import type { WarningId } from '../warnings.ts'
+import { type Repair, repairSchema } from './repair.ts'
 import { type ListedTableChange, rowCountersSchema, tableFilesSchema, writeHistorySchema } from './table-activity.ts'
 
 const bytes = z.number().int().nonnegative()
@@ -216,24 +217,6 @@ const tableWatchSchema = z.object({
 })
 /** The history of the sizes of a database's tables. See table-shrinks.ts. */
 export type TableWatch = z.infer<typeof tableWatchSchema>
-
-const repairSchema = z.object({
-  at: isoTime,
-  /** The ID of the recovery point that provided the data. */
-  from: z.string().optional(),
-  /** The same ID, if the source was then equal to that recovery point. */
-  restoredId: z.string().optional(),
-  /** The repair discarded all writes between this time and `at`. Absent if it changed only a part of the source. */
-  replacesAfter: isoTime.optional(),
-  /** The tables of a copy-back. */
-  tables: z.array(z.string()).optional(),
-  /** The ID of the copy-back's own transaction, if the source has WAL. */
-  xid: z.number().optional(),
-  /** The transaction whose rows have come back or, with `columns`, whose values were reverted. */
-  undone: z.object({ xid: z.number(), columns: z.array(z.string()).optional() }).optional(),
-})
-/** A restore in place or a copy-back. */
-export type Repair = z.infer<typeof repairSchema>
 
 const gapSchema = z.object({ since: isoTime, backupDays: z.number().int() })
 /** A long time without a backup, which began at `since`. `backupDays` counts the days (UTC) with a backup after it. */

@@ -4,7 +4,8 @@
  */
 import { formatRowCount, printable } from '../format.ts'
 import { computeActivity, hasSameRows } from '../points/table-activity.ts'
-import type { PointSummary, Repair, TableShrink, TableWatch } from '../records/schemas.ts'
+import type { Repair } from '../records/repair.ts'
+import type { PointSummary, TableShrink, TableWatch } from '../records/schemas.ts'
 import type { ListedTableChange, TableChange, WriteHistory, WriteSample } from '../records/table-activity.ts'
 import { formatRevertCommand, formatTableRestoreCommand } from '../shell.ts'
 import {

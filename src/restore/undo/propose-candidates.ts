@@ -1,7 +1,7 @@
 /** Decides which transactions stand out as a likely mistake. Performs no I/O. */
 import type { UndoCandidate, WalSearch } from '../../contract/undo.ts'
 import { matchTables, type TableDrop } from '../../core/points/table-history.ts'
-import type { Repair } from '../../core/records/schemas.ts'
+import type { Repair } from '../../core/records/repair.ts'
 import { parseQualifiedName } from '../../core/sql-lexer.ts'
 
 /** The number of candidates that a repair tries. Each costs a replay. */

@@ -3,7 +3,7 @@
  * simulated.
  */
 import { describe, expect, it, vi } from 'vitest'
-import type { Repair } from '../../../../src/core/records/schemas.ts'
+import type { Repair } from '../../../../src/core/records/repair.ts'
 import { TABLE_HOLDS } from '../../../../src/core/retention/table-shrinks.ts'
 import { computeSourceStatus } from '../../../../src/monitoring/status/recovery-objectives.ts'
 import { readTableReport } from '../../../../src/monitoring/status/table-report.ts'

@@ -1,0 +1,22 @@
+/** The schema of a repair, which holds and manifests record. docs/format.md specifies it. */
+import { z } from 'zod'
+
+const isoTime = z.iso.datetime({ offset: true })
+
+export const repairSchema = z.object({
+  at: isoTime,
+  /** The ID of the recovery point that provided the data. */
+  from: z.string().optional(),
+  /** The same ID, if the source was then equal to that recovery point. */
+  restoredId: z.string().optional(),
+  /** The repair discarded all writes between this time and `at`. Absent if it changed only a part of the source. */
+  replacesAfter: isoTime.optional(),
+  /** The tables of a copy-back. */
+  tables: z.array(z.string()).optional(),
+  /** The ID of the copy-back's own transaction, if the source has WAL. */
+  xid: z.number().optional(),
+  /** The transaction whose rows have come back or, with `columns`, whose values were reverted. */
+  undone: z.object({ xid: z.number(), columns: z.array(z.string()).optional() }).optional(),
+})
+/** A restore in place or a copy-back. */
+export type Repair = z.infer<typeof repairSchema>
