@@ -35,6 +35,7 @@ const { UPDATE_BUTTONS } = await import('../../src/web/pages/run-decision.ts')
 const { createSignInLink } = await import('../../src/web/sessions.ts')
 const { createToken } = await import('../../src/web/tokens.ts')
 const { openServices } = await import('../../workers/services.ts')
+const { servePagesWithWal } = await import('../support/undo.ts')
 const { openStandbyLab } = await import('../support/warm-standby.ts')
 
 let browser: Browser
@@ -541,6 +542,21 @@ describe('with fake activities', () => {
       'unplanned',
     )
   })
+})
+
+it('undoes a transaction, also from a server that cannot read the WAL', { timeout: 400_000 }, async () => {
+  const { token, withKey, withoutKey } = await servePagesWithWal(`update invoices set note = 'wrong'`)
+  for (const [url, button] of [
+    [withKey, 'Preview the undo'],
+    [withoutKey, 'Find the mistake'],
+  ] as const) {
+    tab = await signInAs(url, token)
+    await tab.goto('/sources/shop/tables?table=invoices')
+    await submit(button)
+    await submit('Preview the old values')
+    await see('Only the values of note that transaction')
+    await tab.close()
+  }
 })
 
 it('has submitted every form, with each of its buttons and choices', () => {

@@ -71,7 +71,7 @@ async function runWorkflow(
   } as unknown as Services
   const { verifyPoint } = createVerifyActivities(services)
   const { stageRestore } = createRestoreActivities(services)
-  const real: Fakes = type === 'restore' ? { stageRestore } : { verifyPoint }
+  const real: Fakes = type === 'restore' ? { stageRestore } : { verifyPoint, replayWal: async () => ({ notes: [] }) }
   return stage.play(sourceFakes({ resolvePoint: async () => ({ id }), ...withFailureConversion(real) }), async () => {
     const input = { source: 'orders', recoveryPoint: id, ...more }
     const workflowId = `verify-${++serial}`
