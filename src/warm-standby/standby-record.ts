@@ -190,6 +190,7 @@ export async function readStandby({ connection, signal }: Pick<LoadTarget, 'conn
       read: async ({ part }) => (files.has(part) ? Readable.from([read(part)]) : refuse()),
       feed: refuse,
       toFile: refuse,
+      decodeInto: refuse,
     }
     const unlogged = first.hasCrashed ? await queryColumn(client, UNLOGGED_TABLES_SQL) : []
     return { database, oid, details: first.details, point: { manifest, artifacts }, hasLostRows: unlogged.length > 0 }

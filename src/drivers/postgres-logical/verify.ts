@@ -249,7 +249,7 @@ async function checkDefinitions(
 }
 
 const refuseArtifact = () => Promise.reject(new Error('a load of definitions reads no artifact'))
-const NO_ARTIFACTS = { feed: refuseArtifact, toFile: refuseArtifact, read: refuseArtifact }
+const NO_ARTIFACTS = { feed: refuseArtifact, toFile: refuseArtifact, read: refuseArtifact, decodeInto: refuseArtifact }
 
 /**
  * Returns `actual` without the empty tables that the manifest does not list. Such tables were dumped without data, for

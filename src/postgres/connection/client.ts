@@ -10,7 +10,14 @@ import { describeConnection, formatConnection, parseConnection, withDatabase } f
 import { findPassword } from './password-file.ts'
 import { recordPooler, requireSessionMode } from './poolers.ts'
 import { needsSelection, type SelectionOptions, selectServerWith, type ServerState } from './select-server.ts'
-import { beginPooledSession, beginSession, sessionName, setSessionQuery, startupOptions } from './session-settings.ts'
+import {
+  beginPooledSession,
+  beginSession,
+  getWatchedParameters,
+  sessionName,
+  setSessionQuery,
+  startupOptions,
+} from './session-settings.ts'
 import { listTlsOptions } from './tls-options.ts'
 
 export {
@@ -165,6 +172,18 @@ export async function prepareConnection(connection: string): Promise<string> {
     params,
     tunnel && { holdfast_tunnel: String(tunnel.port), password: await findPassword(params) },
   )
+}
+
+/** Like `prepareConnection`, for {@link connectPrepared} in another thread. The current watchdog covers its sessions. */
+export async function prepareThreadConnection(connection: string): Promise<string> {
+  const prepared = await prepareConnection(connection)
+  return formatConnection(parseConnection(prepared), getWatchedParameters(prepared))
+}
+
+/** Like {@link connect}, with the result of `prepareThreadConnection`. */
+export function connectPrepared(connection: string, options: Pick<ConnectOptions, 'signal'>): Promise<Client> {
+  const { holdfast_tunnel: port } = parseConnection(connection)
+  return connectToServer(connection, options, port ? { host: '127.0.0.1', port: Number(port) } : undefined)
 }
 
 /** Opens a session on the only server of `connection`. */

@@ -127,6 +127,14 @@ function appendSettings(params: ConnectionParams, settings: Readonly<Record<stri
 export const startupOptions = (params: ConnectionParams): string =>
   appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), [OPTIONS_MARKER]: 'own' })
 
+/** Returns the parameters that the current watchdog gives a session, for a thread that has no watchdog. */
+export function getWatchedParameters(connection: string): ConnectionParams {
+  const application_name = sessionName(connection)
+  // A pooler rejects options.
+  if (isBehindPooler(connection)) return { application_name }
+  return { application_name, options: appendSettings(parseConnection(connection), deadClientSettings()) }
+}
+
 /**
  * Initializes a new session: restricts `search_path` to system schemas and disables timeouts. Returns false and changes
  * nothing if the server did not receive Holdfast's connection options, which some connection poolers discard.

@@ -49,7 +49,7 @@ export const getOwnerPrefix = ({ key }: StoredObject): string => key.slice(0, ke
 
 /**
  * Yields the decrypted and decompressed content of one stored object, and fails at the end if its digest does not
- * match.
+ * match. The chunks may share one buffer.
  */
 type ObjectReader = (object: StoredObject) => Promise<AsyncIterable<Buffer>>
 
@@ -153,7 +153,8 @@ export async function* readContent(
   try {
     if (!artifact.bases) yield* emit(artifact, 0, plainBytes)
     for (let at = 0; position < plainBytes && next < wanted.length; ) {
-      const header = Buffer.concat(await Array.fromAsync(own.read(artifact, at, INSTRUCTION_BYTES)))
+      const parts = await Array.fromAsync(own.read(artifact, at, INSTRUCTION_BYTES), (part) => Buffer.from(part))
+      const header = Buffer.concat(parts)
       const { base, offset, copyBytes, insertBytes } = parseInstruction(header)
       yield* emit(artifact.bases?.[base], offset, copyBytes)
       yield* emit(artifact, at + INSTRUCTION_BYTES, insertBytes)

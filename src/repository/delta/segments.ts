@@ -5,6 +5,11 @@ import type { ArtifactSource } from '../stream/artifact-source.ts'
 import { type OpenedStream, READ_AHEAD_BYTES, readAhead } from '../stream/read-ahead.ts'
 import type { ByteRange } from './instructions.ts'
 
+/** The part of an `ArtifactSource` that `readRanges` needs. */
+export interface RangeSource {
+  read(artifact: Artifact, ranges: readonly ByteRange[]): Promise<AsyncIterable<Buffer>>
+}
+
 /** Yields the whole stream. */
 export async function* readSegments(source: ArtifactSource, segments: readonly Artifact[]): AsyncGenerator<Buffer> {
   for (const segment of segments) yield* await source.read(segment)
@@ -18,7 +23,7 @@ export async function* readSegments(source: ArtifactSource, segments: readonly A
  * @throws INTEGRITY if a range ends after the stream.
  */
 export async function* readRanges(
-  source: ArtifactSource,
+  source: RangeSource,
   segments: readonly Artifact[],
   ranges: readonly ByteRange[],
 ): AsyncGenerator<Buffer> {

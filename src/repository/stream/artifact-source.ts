@@ -30,6 +30,11 @@ export interface ArtifactSource {
   toFile(artifact: Artifact, path: string): Promise<void>
   /** Streams the content. With `ranges`, streams only those bytes; see `readContent`. */
   read(artifact: Artifact, ranges?: readonly ByteRange[]): Promise<Readable>
+  /**
+   * Writes the decrypted and decompressed bytes of one object to an open file or pipe, without passing them through
+   * this process. Does not rebuild a delta. After an error, the output may be incomplete.
+   */
+  decodeInto(object: StoredObject, fd: number, signal?: AbortSignal): Promise<void>
 }
 
 /**
@@ -73,15 +78,13 @@ export function createArtifactSource(options: ArtifactSourceOptions): ArtifactSo
     },
     read: async (artifact, ranges) =>
       Readable.from(await startContentPipeline(options, artifact, [], ranges), { objectMode: false }),
+    async decodeInto(object, fd, cancelled) {
+      const signal = AbortSignal.any([options.signal ?? [], cancelled ?? []].flat())
+      const isPlain = object.compression === 'none' && object.encryption === 'none'
+      const into = isPlain ? [{ program: 'cat', args: [] }] : []
+      await Array.fromAsync(await startReadPipeline({ ...options, signal }, object, into, fd))
+    },
   }
-}
-
-/**
- * Writes the content of a compressed object to an open file, without passing it through this process. After an error,
- * the file may be incomplete. Throws the errors of {@link createArtifactSource}.
- */
-export async function decompressInto(options: ArtifactSourceOptions, object: StoredObject, fd: number): Promise<void> {
-  await Array.fromAsync(await startReadPipeline(options, object, [], fd))
 }
 
 /**

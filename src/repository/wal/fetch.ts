@@ -8,7 +8,7 @@ import { basename, dirname, join } from 'node:path'
 import { blake3 } from '@napi-rs/blake-hash'
 import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { processExists } from '../../util/process/procfs.ts'
-import { createArtifactSource, decompressInto, DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
+import { createArtifactSource, DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
 import { hasObjects } from '../stores/store.ts'
 import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
 import {
@@ -141,7 +141,7 @@ export async function writeVerifiedFile(
   const writePart = async ({ record, from }: FilePart) => {
     const { artifact, segmentBytes } = record
     if (segmentBytes === undefined) {
-      await decompressInto(options, artifact, file.fd)
+      await createArtifactSource(options).decodeInto(artifact, file.fd)
       return requireDigest(artifact, await digestOfFile(path, signal))
     }
     const piece = await readIntactCopy(archive, record, readPiece)

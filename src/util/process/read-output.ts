@@ -1,11 +1,8 @@
 /** Reads gigabytes of a program's output with little CPU time and no garbage. */
-import { randomUUID } from 'node:crypto'
-import { closeSync, constants, openSync, unlinkSync } from 'node:fs'
-import { join } from 'node:path'
+import { closeSync } from 'node:fs'
 import type { Command } from './command.ts'
 import { type Chain, startChain } from './pipeline.ts'
-import { readPipe } from './read-pipe.ts'
-import { run } from './run.ts'
+import { openPipe, readPipe } from './read-pipe.ts'
 
 /** The output of a running program. */
 export interface ProgramOutput {
@@ -21,8 +18,7 @@ export interface ProgramOutput {
 }
 
 /**
- * Runs a program while `use` reads its output, and stops it afterwards. Node allocates a buffer for each read from a
- * child's stdout, and can reuse one only for a pipe that it opens itself, so the output goes through a named pipe.
+ * Runs a program while `use` reads its output, and stops it afterwards.
  *
  * @param options.folder - A private folder, in which the named pipe exists until it is opened.
  */
@@ -31,23 +27,16 @@ export async function withProgramOutput<T>(
   { folder, signal }: { folder: string; signal: AbortSignal },
   use: (output: ProgramOutput) => Promise<T>,
 ): Promise<T> {
-  const path = join(folder, randomUUID())
-  await run({ program: 'mkfifo', args: ['-m', '600', path] }, { signal })
-  const openReader = () => openSync(path, constants.O_RDONLY | constants.O_NONBLOCK)
-  const pipe = readPipe(openReader())
+  const { readFds: spare, writeFd: stdoutFd } = await openPipe(folder, { signal, readers: 2 })
+  const pipe = readPipe(spare.pop() as number)
   async function* read(chain: Chain): AsyncGenerator<Buffer> {
     yield* pipe.chunks
     await chain.done
   }
 
-  const spare: number[] = []
   let chain: Chain | undefined
   try {
-    // A reader that opens the pipe after its writer has exited is not told of the end.
-    spare.push(openReader())
-    const stdoutFd = openSync(path, 'w')
     try {
-      unlinkSync(path)
       chain = startChain([command], { signal, stdoutFd })
     } finally {
       closeSync(stdoutFd)

@@ -20,12 +20,13 @@ export function reclaimBuffers(bytes: number): void {
   if (allocatedBytes < INTERVAL_BYTES) return
   allocatedBytes = 0
   collect ??= exposeCollector()
-  collect({ type: 'minor' })
+  collect?.({ type: 'minor' })
 }
 
-function exposeCollector(): NodeJS.GCFunction {
+/** Returns undefined if another thread has reset the flag meanwhile, which all threads share. */
+function exposeCollector(): NodeJS.GCFunction | undefined {
   setFlagsFromString('--expose-gc')
-  const exposed = runInNewContext('gc')
+  const exposed = runInNewContext('globalThis.gc')
   setFlagsFromString('--no-expose-gc')
   return exposed
 }

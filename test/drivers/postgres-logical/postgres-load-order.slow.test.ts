@@ -6,6 +6,7 @@ import { createCluster } from '../../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { sizeServerLoad } from '../../../src/drivers/postgres-logical/load/size-load.ts'
 import { queryRows } from '../../../src/postgres/connection/client.ts'
+import type { ArtifactSource } from '../../../src/repository/stream/artifact-source.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import {
   closeLogicalCases,
@@ -46,11 +47,11 @@ async function restoreCopy(
   return (await readFile(cluster.logFile, 'utf8')).slice(length)
 }
 
-async function verify(manifest: Manifest) {
+async function verify(manifest: Manifest, from = source(), context = contextFor()) {
   const driver = openDriver()
   const dir = join(root, manifest.id)
   onTestFinished(() => driver.destroy({ dir }))
-  const { target, warnings = [] } = await driver.restore(contextFor(), manifest, source(), { dir, depth: 'full' })
+  const { target, warnings = [] } = await driver.restore(context, manifest, from, { dir, depth: 'full' })
   const failed = failures(await driver.verify(contextFor(), manifest, target, { depth: 'full', checks: [] }))
   return { ...target, warnings, failed: JSON.stringify(failed) }
 }
@@ -78,6 +79,28 @@ describe('a large table', () => {
     const manifest = structuredClone(plain)
     Object.assign(manifest.content?.tables['public.big'] ?? {}, { digest: '0'.repeat(16) })
     expect(await verify(manifest)).toMatchObject({ matchedTables: [], failed: expect.stringContaining('public.big') })
+  })
+
+  it('is loaded without passing through the main thread', async () => {
+    const read: ArtifactSource['read'] = (artifact, ranges) => {
+      // Only the small table has less than one object.
+      expect(artifact.role === 'archive-data' ? artifact.plainBytes : 0).toBeLessThan(TUNING.splitSizes.own)
+      return source().read(artifact, ranges)
+    }
+    expect(await verify(plain, { ...source(), read })).toMatchObject({ failed: '[]', warnings: [] })
+  })
+
+  it('stops its thread if the restore is cancelled while a download is silent', async () => {
+    const cancel = new AbortController()
+    const decodeInto: ArtifactSource['decodeInto'] = (_object, _fd, signal) =>
+      new Promise((_, reject) => {
+        signal?.addEventListener('abort', () => reject(signal.reason))
+        cancel.abort()
+        signal?.throwIfAborted()
+      })
+    const restore = verify(plain, { ...source(), decodeInto }, { ...contextFor(), signal: cancel.signal })
+    await expect(restore).rejects.toMatchObject({ code: 'CANCELLED' })
+    expect(process.report.getReport()).toMatchObject({ workers: [] })
   })
 
   const CHANGE = `create function change() returns bool language sql as $$ update public.big set u = u || 'x' where id = 2 returning true $$`

@@ -114,12 +114,12 @@ describe('a dump stored in segments', () => {
       dbname: 'streamed',
     })
     const from = source()
-    const read: ArtifactSource['read'] = async (artifact, ranges) => {
-      if (artifact.key !== last?.key) return from.read(artifact, ranges)
+    const decodeInto: ArtifactSource['decodeInto'] = async (object, ...rest) => {
+      if (object.key !== last?.key) return from.decodeInto(object, ...rest)
       await expect.poll(() => queryValue(scratch, `select bytes_processed > 0 from pg_stat_progress_copy`)).toBe(true)
-      return from.read({ ...artifact, blake3: '0'.repeat(64) }, ranges)
+      return from.decodeInto({ ...object, blake3: '0'.repeat(64) }, ...rest)
     }
-    const restore = streamed.restore(contextFor(), manifest, { ...from, read }, { dir })
+    const restore = streamed.restore(contextFor(), manifest, { ...from, decodeInto }, { dir })
     await expect(restore.finally(() => streamed.destroy({ dir }))).rejects.toMatchObject({
       code: 'INTEGRITY',
       object: last?.key,

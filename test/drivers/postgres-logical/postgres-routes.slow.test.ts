@@ -30,7 +30,7 @@ import { run } from '../../../src/util/process/run.ts'
 import { isLocalSource } from '../../../src/monitoring/status/storage-locations.ts'
 import { openServices } from '../../../workers/services.ts'
 import { contextFor, nextRequest, openRepository, type Repository, takePoint } from '../../conformance/driver.ts'
-import { inPlaceOf, runInPlace } from '../../support/logical-cases.ts'
+import { driverOf, inPlaceOf, runInPlace } from '../../support/logical-cases.ts'
 import { startStallingProxy } from '../../support/stalling-proxy.ts'
 
 let dir: string
@@ -243,6 +243,15 @@ describe('a server with TLS and passwords', () => {
     await runInPlace(inPlaceOf(await services.driver('orders', undefined, {}), repository), manifest)
     expect(await cluster.query('select count(*)::int from t', 'shop')).toEqual([{ count: 100_000 }])
     expect(await readFile(join(dir, 'sshd/sshd.log'), 'utf8')).toContain(`target localhost port ${cluster.port}`)
+  })
+
+  it('is loaded by a thread through a bastion', async () => {
+    const connection = await throughBastion()
+    const driver = driverOf({ parts: ['database'] }, connection, { splitSizes: { own: 50_000, object: 200_000 } })
+    const manifest = await takePoint(driver, repository, nextRequest())
+    await cluster.query('delete from t', 'shop')
+    await runInPlace(inPlaceOf(driver, repository), manifest)
+    expect(await cluster.query('select count(*)::int from t', 'shop')).toEqual([{ count: 100_000 }])
   })
 
   it("verifies the database's own name or address, in sessions and programs", async () => {

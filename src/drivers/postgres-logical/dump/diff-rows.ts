@@ -9,7 +9,7 @@ import { readFreeBytes, requireFreeSpace } from '../../../util/filesystem/free-s
 import { RowDigest, addRowDigests } from '../../../postgres/verify/row-digest.ts'
 import { ByteReader } from '../../../util/process/byte-reader.ts'
 import type { ByteRange } from '../../../repository/delta/instructions.ts'
-import { batchWholeLines } from '../load/large-tables.ts'
+import { batchWholeLines } from './row-batches.ts'
 import type { StoredRows, TableRange } from './stored-rows.ts'
 
 /** COPY text of several tables. `parts` divides it in order, and each part has whole rows of one table. */

@@ -2,10 +2,7 @@
  * Loads the large tables of a dump while they download. Their rows go from the repository to COPY, without a local
  * file.
  */
-import { pipeline } from 'node:stream/promises'
-import { from as copyFrom } from 'pg-copy-streams'
-import { errors, HoldfastError } from '../../../core/errors.ts'
-import { type Client, closeSession, connect } from '../../../postgres/connection/client.ts'
+import { connect, withDatabase } from '../../../postgres/connection/client.ts'
 import {
   hasInserts,
   isLoadedDirectly,
@@ -15,18 +12,19 @@ import {
 } from '../../../postgres/backup/dump-toc.ts'
 import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
 import { createJobPool, type JobPool } from '../../../util/concurrency/semaphore.ts'
-import { reclaimBuffers } from '../../../util/process/reclaim-buffers.ts'
 import { readRanges } from '../../../repository/delta/segments.ts'
 import { getSplitSizes } from '../config.ts'
 import { findSplitArchive } from '../dump/split-archive.ts'
+import { batchWholeLines, readRowBatches } from '../dump/row-batches.ts'
+import { type CopyTask, type CopyThreads, createCopyThreads } from './copy-in-thread.ts'
+import { copyRows } from './copy-rows.ts'
 import type { LoadJob } from './load-job.ts'
 import { NO_EVENT_TRIGGERS } from '../../../postgres/connection/session-settings.ts'
 
-interface LargeTable {
+interface LargeTable extends Pick<CopyTask, 'segments' | 'range'> {
   entry: TocEntry
   /** The size of the table's COPY text. */
   bytes: number
-  read(): AsyncIterable<Buffer>
 }
 
 /** Shares the jobs of a load between its tables and the work that follows each. */
@@ -45,7 +43,7 @@ export interface LoadSetup {
 }
 
 /** Returns the large tables among the entries of a pg_dump archive, largest first. */
-function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: readonly TocEntry[]): LargeTable[] {
+function selectLargeTables({ manifest, config }: LoadJob, entries: readonly TocEntry[]): LargeTable[] {
   const { data = [], blocks = [] } = findSplitArchive(manifest) ?? {}
   const tables = new Map(
     entries.filter((entry) => entry.kind === 'TABLE DATA' && !hasInserts(entry)).map((entry) => [entry.id, entry]),
@@ -54,7 +52,7 @@ function selectLargeTables({ manifest, artifacts, config }: LoadJob, entries: re
     .filter(({ length }) => length >= getSplitSizes(config).own)
     .flatMap((block) => {
       const entry = tables.get(block.id)
-      return entry ? [{ entry, bytes: block.length, read: () => readRanges(artifacts, data, [block]) }] : []
+      return entry ? [{ entry, bytes: block.length, segments: data, range: block }] : []
     })
     .sort((a, b) => b.bytes - a.bytes)
 }
@@ -77,96 +75,54 @@ export async function loadLargeTables(
   const failed = new AbortController()
   const signal = AbortSignal.any([load.signal, failed.signal])
   const { scheduler = { run: createJobPool(load.jobs, signal) } } = setup
-  const loadWith = (table: LargeTable, sessions: number) => loadTable({ ...load, signal }, table, sessions, setup)
 
-  // A table with much more than one job's share of the data is spread over all sessions, which would otherwise be idle.
-  const share = tables.reduce((sum, { bytes }) => sum + bytes, 0) / load.jobs
-  const spread = new Map<LargeTable, boolean>()
-  for (const table of tables.filter(({ bytes }) => bytes > Math.max(getSplitSizes(load.config).object, 1.25 * share)))
-    spread.set(table, await loadWith(table, load.jobs))
+  // A small dump does not repay the start of a thread.
+  const totalBytes = tables.reduce((sum, { bytes }) => sum + bytes, 0)
+  const objectBytes = getSplitSizes(load.config).object
+  const threads = totalBytes >= 2 * objectBytes ? createCopyThreads() : undefined
+  const loadWith = (table: LargeTable, sessions: number) =>
+    loadTable({ ...load, signal }, table, sessions, { ...setup, threads })
 
-  const tasks = tables.map((table) => async () => {
-    const isLoaded = spread.get(table) ?? (await scheduler.run(() => loadWith(table, 1)))
-    return isLoaded ? [table.entry, ...((await scheduler.finish?.(table.entry, table.bytes)) ?? [])] : []
-  })
-  const restored = await runAllOrStop(tasks, async () => {
-    failed.abort()
-    scheduler.stop?.()
-  })
-  return new Set(restored.flat())
+  try {
+    // A table with much more than one job's share of the data is spread over all sessions, which would otherwise be
+    // idle.
+    const spread = new Map<LargeTable, boolean>()
+    for (const table of tables.filter(({ bytes }) => bytes > Math.max(objectBytes, (1.25 * totalBytes) / load.jobs)))
+      spread.set(table, await loadWith(table, load.jobs))
+
+    const tasks = tables.map((table) => async () => {
+      const isLoaded = spread.get(table) ?? (await scheduler.run(() => loadWith(table, 1)))
+      return isLoaded ? [table.entry, ...((await scheduler.finish?.(table.entry, table.bytes)) ?? [])] : []
+    })
+    const restored = await runAllOrStop(tasks, async () => {
+      failed.abort()
+      scheduler.stop?.()
+    })
+    return new Set(restored.flat())
+  } finally {
+    await threads?.close()
+  }
 }
 
-/** Loads one table through parallel COPY sessions, which commit only after the last object's digest has matched. */
+/** Returns false if the server has rejected the rows. Without `threads`, they pass through this thread. */
 async function loadTable(
   load: LoadJob,
   { entry, ...text }: LargeTable,
   sessionCount: number,
-  { encodingSql, hasKeys }: LoadSetup,
+  { encodingSql, hasKeys, threads }: LoadSetup & { threads: CopyThreads | undefined },
 ): Promise<boolean> {
   // With FREEZE, later index builds and VACUUM do not rewrite every page. It requires a TRUNCATE in the same
   // transaction.
   const freezes = sessionCount === 1 && isLoadedDirectly(entry) && !hasKeys
   const begin = `${encodingSql} ${hasKeys ? NO_EVENT_TRIGGERS : ''}; set xmloption = content; begin read write; ${freezes ? `truncate only ${loadTargetName(entry)}` : ''}`
-  const copy = freezes ? entry.copy.replace(/;\n$/, ' (FREEZE)') : entry.copy
-  const filtered = isLoadedDirectly(entry) && (await load.filterRows?.({ ...parseCopyTarget(entry.copy), ...text }))
-  const batches = filtered ? batchWholeLines(filtered, BATCH_BYTES) : readRowBatches(text.read())
-  const failed = new AbortController()
-  const sessions: Client[] = []
-  const fill = (client: Client) => async () => {
-    await client.query(begin)
-    // The iterator has no `return` method, so a session that ends does not close the generator that all sessions share.
-    await pipeline({ [Symbol.asyncIterator]: () => ({ next: () => batches.next() }) }, client.query(copyFrom(copy)))
-  }
-  try {
-    const options = { database: load.database, signal: AbortSignal.any([load.signal, failed.signal]) }
-    while (sessions.length < sessionCount) sessions.push(await connect((load.login ?? load).connection, options))
-    const isFilled = await runAllOrStop(sessions.map(fill), async () => failed.abort()).then(
-      () => true,
-      (error: unknown) => (error instanceof HoldfastError || load.signal.aborted ? Promise.reject(error) : false),
-    )
-    if (isFilled) for (const client of sessions) await client.query('commit')
-    return isFilled
-  } finally {
-    await Promise.all([batches.return(undefined).catch(() => {}), ...sessions.map(closeSession)])
-  }
-}
+  const plan = { begin, copy: freezes ? entry.copy.replace(/;\n$/, ' (FREEZE)') : entry.copy, sessionCount }
+  const connection = withDatabase((load.login ?? load).connection, load.database)
 
-const BATCH_BYTES = 256 * 1024
-const NEWLINE = 10
-const END_OF_DATA = '\\.\n'
-
-/**
- * Yields batches of whole rows from the COPY text of a table, without the end-of-data marker. Reads the stream to its
- * end, because a download checks its digest there.
- *
- * @throws INTEGRITY if the text has no end-of-data marker.
- */
-export async function* readRowBatches(text: AsyncIterable<Buffer>, batchBytes = BATCH_BYTES): AsyncGenerator<Buffer> {
-  let hasEnded = false
-  for await (const lines of batchWholeLines(text, batchBytes)) {
-    if (hasEnded) continue
-    let end = lines.indexOf(END_OF_DATA)
-    while (end > 0 && lines[end - 1] !== NEWLINE) end = lines.indexOf(END_OF_DATA, end + 1)
-    hasEnded = end >= 0
-    yield hasEnded ? lines.subarray(0, end) : lines
-  }
-  if (!hasEnded) throw errors.integrity('The dump ends in the middle of table data')
-}
-
-/** Yields batches of at least `batchBytes` that end with a newline, and finally the rest. */
-export async function* batchWholeLines(stream: AsyncIterable<Buffer>, batchBytes: number): AsyncGenerator<Buffer> {
-  let chunks: Buffer[] = []
-  let bytes = 0
-  for await (const chunk of stream) {
-    bytes += chunk.length
-    const end = bytes < batchBytes ? 0 : chunk.lastIndexOf(NEWLINE) + 1
-    if (end > 0) {
-      reclaimBuffers(bytes)
-      yield Buffer.concat([...chunks, chunk.subarray(0, end)])
-      chunks = []
-      bytes = 0
-    }
-    chunks.push(chunk.subarray(end))
-  }
-  yield Buffer.concat(chunks)
+  const { segments, range } = text
+  const read = () => readRanges(load.artifacts, segments, [range])
+  const table = isLoadedDirectly(entry) && { ...parseCopyTarget(entry.copy), bytes: text.bytes, read }
+  const filtered = table && (await load.filterRows?.(table))
+  if (threads && !filtered) return threads.copy({ ...plan, connection, segments, range }, load)
+  const batches = filtered ? batchWholeLines(filtered) : readRowBatches(read())
+  return copyRows(plan, batches, { signal: load.signal, connect: (signal) => connect(connection, { signal }) })
 }

@@ -16,7 +16,7 @@ import { isSafeToQuery } from '../../../postgres/privileges/user-code.ts'
 import type { DumpJob } from '../dump/pg-dump.ts'
 import type { SourceRelation } from '../dump/resolve-selection.ts'
 import { lockWithoutWaiting } from '../dump/table-locks.ts'
-import { batchWholeLines } from '../load/large-tables.ts'
+import { batchWholeLines } from '../dump/row-batches.ts'
 
 /** The reason for reading a table whole if the planner could run its owner's code. */
 export const USER_CODE_REASON = 'a query could run user-defined code'

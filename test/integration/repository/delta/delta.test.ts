@@ -7,11 +7,13 @@ import { beforeEach, describe, expect, it } from 'vitest'
 import type { Artifact } from '../../../../src/core/records/schemas.ts'
 import { loadChunkIndex } from '../../../../src/repository/delta/chunk-index.ts'
 import type { ChunkWriter } from '../../../../src/repository/delta/chunk-writer.ts'
+import type { ByteRange } from '../../../../src/repository/delta/instructions.ts'
 import type { ChunkedPart } from '../../../../src/repository/delta/segment-uploader.ts'
 import { readRanges, readSegments } from '../../../../src/repository/delta/segments.ts'
 import { readObject, type StoreReader } from '../../../../src/repository/stores/store.ts'
 import { createArtifactSink } from '../../../../src/repository/stream/artifact-sink.ts'
 import { createArtifactSource } from '../../../../src/repository/stream/artifact-source.ts'
+import { openServedObjects, serveObjects } from '../../../../src/repository/stream/serve-objects.ts'
 import { INDEX_SECRET, openDeltas, storeIndex } from '../../../support/deltas.ts'
 import { createMemoryStore, type MemoryStore } from '../../../support/memory-store.ts'
 
@@ -57,6 +59,12 @@ function source() {
   return createArtifactSource({ store: { ...store, get } })
 }
 const restore = ({ artifacts }: Point) => buffer(readSegments(source(), artifacts))
+/** Reads ranges in the way of another thread, whose chunks share one buffer. */
+async function readServed({ artifacts }: Point, ranges: ByteRange[]): Promise<Buffer> {
+  const objects = serveObjects(source(), new AbortController().signal)
+  const chunks = readRanges(openServedObjects(objects.port), artifacts, ranges)
+  return Buffer.concat(await Array.fromAsync(chunks, (chunk) => Buffer.from(chunk)).finally(objects.close))
+}
 const storedBytes = ({ artifacts }: Point) => artifacts.reduce((sum, artifact) => sum + artifact.storedBytes, 0)
 const splice = (data: Buffer, at: number, removed: number, added: Buffer = Buffer.alloc(0)) =>
   Buffer.concat([data.subarray(0, at), added, data.subarray(at + removed)])
@@ -108,6 +116,7 @@ describe('a delta of a stream', () => {
         )
         const expected = Buffer.concat(ranges.map(({ start, end }) => after.subarray(start, end)))
         expect((await buffer(readRanges(source(), delta.artifacts, ranges))).equals(expected)).toBe(true)
+        expect((await readServed(delta, ranges)).equals(expected)).toBe(true)
       },
     )
     await fc.assert(property, { numRuns: 60 })

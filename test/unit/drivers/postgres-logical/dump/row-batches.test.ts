@@ -1,14 +1,16 @@
-import { Readable } from 'node:stream'
 import fc from 'fast-check'
 import { expect, it } from 'vitest'
-import { readRowBatches } from '../../../../../src/drivers/postgres-logical/load/large-tables.ts'
+import { readRowBatches } from '../../../../../src/drivers/postgres-logical/dump/row-batches.ts'
 
 async function batchesOf(block: AsyncIterable<Buffer>, batchBytes: number): Promise<string[]> {
   return (await Array.fromAsync(readRowBatches(block, batchBytes))).map(String)
 }
 
-const streamOf = (block: string, chunkBytes: number) =>
-  Readable.from((block.match(new RegExp(`[^]{1,${chunkBytes}}`, 'g')) ?? []).map((text) => Buffer.from(text)))
+/** Like a pipe, overwrites each chunk with the next one. */
+async function* streamOf(block: string, chunkBytes: number): AsyncGenerator<Buffer> {
+  const chunk = Buffer.alloc(chunkBytes)
+  for (let at = 0; at < block.length; at += chunkBytes) yield chunk.subarray(0, chunk.write(block.slice(at)))
+}
 
 it('puts each row whole into exactly one batch, for any chunk boundaries and row contents', async () => {
   const row = fc.constantFrom('\n', 'a\n', '\\\\.\n', '\\N\n', `${'long'.repeat(30)}\n`)
