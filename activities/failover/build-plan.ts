@@ -43,6 +43,8 @@ import {
   assessCommitLoss,
   type SynchronousInput,
 } from '../../src/failover/synchronous/assess.ts'
+import { getTraits } from '../../src/drivers/registry.ts'
+import { findWalStream, listStreamSlots } from '../../src/temporal/wal-streams.ts'
 import { createWalCommands, getFailoverGroup, resolveNode } from './resolve-site.ts'
 import { describeSignsOfLife, probePorts } from './signs-of-life.ts'
 import { usesPatroni } from '../../src/config/nodes.ts'
@@ -94,8 +96,9 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     facts: addListenAddresses(group, facts, ports),
   })
   const { from, to, epoch } = decision
-  const primary = await resolveNode(group, from, facts[from]?.cluster?.host, signal)
-  const standby = await resolveNode(group, to, facts[to]?.cluster?.host, signal)
+  const streamSlots = listStreamSlots(config, name)
+  const primary = { ...(await resolveNode(group, from, facts[from]?.cluster?.host, signal)), streamSlots }
+  const standby = { ...(await resolveNode(group, to, facts[to]?.cluster?.host, signal)), streamSlots }
   const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
   const sites = { group: name, mode, from, to, facts }
   const lag = addProof(
@@ -105,8 +108,8 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
 
   const checks = [...decision.checks]
   const isSwitch = mode === 'planned' || mode === 'unplanned'
-  if (isSwitch)
-    checks.push(...checkMissingSlots({ from, to, facts, own: group.database.slot }), ...checkSynchronous(sites))
+  const own = [group.database.slot, ...streamSlots]
+  if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own }), ...checkSynchronous(sites))
   if (isSwitch && measured.known) checks.push(...(await checkReplicationClients(primary, standby)))
   const readable = [primary, standby].find((site) => facts[site.name]?.role !== 'down')
   if (isSwitch && readable) checks.push(...(await checkUnloggedTables(readable, to)))
@@ -150,6 +153,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     toHost: standby.host,
     epoch,
     source: group.source,
+    streamed: describeStreaming(config, group),
     fromReachable: (facts[from]?.reachable ?? false) && !facts[from]?.cluster?.silentHosts.length,
     ...describeClusters(group, facts),
     lag,
@@ -176,6 +180,14 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     approvals: { count: approvals.count, withinMs: parseDurationMs(approvals.within) },
   }
   return { ...plan, hash: blake3(JSON.stringify(plan)).toString('hex').slice(0, 12) }
+}
+
+function describeStreaming(config: Config, { source }: FailoverGroupConfig): FailoverPlan['streamed'] {
+  if (source === undefined || !findWalStream(config, source)) return undefined
+  const databases = Object.entries(config.sources).flatMap(([name, settings]) =>
+    getTraits(settings).walSource === source ? name : [],
+  )
+  return { databases }
 }
 
 function describeClusters(group: FailoverGroupConfig, facts: FactsBySite): Pick<FailoverPlan, 'nodes' | 'silentHosts'> {

@@ -26,7 +26,7 @@ import { readLastPrimaryProbe } from '../../src/failover/outage-start.ts'
 import { awaitReplayPast, promoteStandby, recordPromotion } from '../../src/failover/promote/promote.ts'
 import { finishInterruptedRestart } from '../../src/failover/promote/stalled-restore-command.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
-import { readSlotFiles } from '../../src/failover/lag-and-slots.ts'
+import { holdWalForReceivers, readSlotFiles } from '../../src/failover/lag-and-slots.ts'
 import { revokePromotion, unfenceSite } from '../../src/failover/promote/abort.ts'
 import { openToClients } from '../../src/failover/rebuild/close-to-clients.ts'
 import { inspectSynchronous, liftStandbyNames, recordEvidence } from '../../src/failover/synchronous/state.ts'
@@ -219,6 +219,7 @@ const HOST_STEPS = {
     const [canary, lastCommitAt] = await Promise.all([
       readCanary(site).catch(() => undefined),
       readLastReplayedCommit(siteConnectionString(site)),
+      holdWalForReceivers(site),
     ])
     // The site is still closed if the previous switch was recent, or its run was terminated.
     await openToClients(site, epoch)

@@ -21,6 +21,7 @@ import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
 import { findLeader, resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
 import { requireLocalSite } from '../../src/failover/site-location.ts'
 import type { ArchiveGet } from '../../src/postgres/replication/wal-files.ts'
+import { listStreamSlots } from '../../src/temporal/wal-streams.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 import { listSiteServers } from '../../src/config/nodes.ts'
@@ -147,7 +148,8 @@ export function createSiteActivities<Steps extends Record<string, SiteStep>>(ser
       const getSite = (name: string) => resolveSite(group, name, context.signal)
       const reportPhase = (phase: string) => context.onProgress({ phase })
       const node = await resolveNode(group, input.site, context.host, context.signal)
-      const site = node.host === context.host ? node : await findLeader(node)
+      const server = node.host === context.host ? node : await findLeader(node)
+      const site = { ...server, streamSlots: listStreamSlots(services.config, input.group) }
       return step({ ...context, services, group, site, getSite, reportPhase }, input as never)
     })
   const activities = Object.entries(steps).map(([name, step]) => [name, bind(step)])

@@ -52,6 +52,8 @@ export interface FailoverPlan {
   silentHosts?: string[]
   /** The name of the `postgres-physical` source that archives the WAL of this failover group, if any. */
   source?: string
+  /** Set if that source streams its WAL. `databases` has the sources that name it as their `walSource`. */
+  streamed?: { databases: string[] }
   /**
    * True if the worker on the old primary's host answered in time, or in a Patroni cluster the workers of all nodes.
    */

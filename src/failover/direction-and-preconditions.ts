@@ -187,11 +187,8 @@ interface SlotCheckInput {
   from: string
   to: string
   facts: Record<string, SiteFacts>
-  /**
-   * The replication slot that Holdfast uses between the two sites. It is never reported as missing, because Holdfast
-   * recreates it.
-   */
-  own: string
+  /** The slots of the standby and of the WAL receivers. They are never reported as missing, because Holdfast recreates them. */
+  own: readonly string[]
 }
 
 /**
@@ -211,7 +208,7 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Pla
     )
   }
   const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
-  const missing = old.filter(({ name }) => name !== own && !synced.has(name))
+  const missing = old.filter(({ name }) => !own.includes(name) && !synced.has(name))
   const names = (kind: 'logical' | 'physical') => missing.filter((slot) => slot.kind === kind).map(({ name }) => name)
   const logical = names('logical')
   const physical = names('physical')

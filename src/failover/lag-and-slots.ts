@@ -5,8 +5,10 @@ import { errors, messageOf } from '../core/errors.ts'
 import { parseLsn } from '../core/wal/lsns.ts'
 import type { HealthCheckResult } from '../core/records/driver-results.ts'
 import { queryRow, queryValue } from '../postgres/connection/client.ts'
+import { holdWal } from '../postgres/replication/stream-slot.ts'
 import { until } from '../util/concurrency/wait.ts'
 import { ifMissing } from '../util/filesystem/missing-files.ts'
+import { waitAtMost } from '../util/process/output.ts'
 import { querySite, type Site, withSite } from './site.ts'
 import { addPermanentSlot, isPatroni } from './patroni/cluster.ts'
 
@@ -158,16 +160,27 @@ export async function readSlotFiles(dataDir: string): Promise<SlotFile[]> {
 }
 
 /**
- * Deletes the failover group's replication slot and all logical slots from a former primary. The server must be
- * stopped.
+ * Deletes Holdfast's own replication slots and all logical slots from a former primary. The server must be stopped.
  *
  * After a failover, replication clients connect to the new primary, so these unused slots would retain WAL forever. An
  * old slot would also prevent PostgreSQL 17 from synchronizing the new primary's slot of the same name.
  */
-export async function removeObsoleteSlots(dataDir: string, groupSlot: string): Promise<void> {
+export async function removeObsoleteSlots(dataDir: string, ownSlots: readonly string[]): Promise<void> {
   const slots = await readSlotFiles(dataDir)
-  const obsolete = slots.filter(({ name, kind }) => kind === 'logical' || name === groupSlot)
+  const obsolete = slots.filter(({ name, kind }) => kind === 'logical' || ownSlots.includes(name))
   for (const { name } of obsolete) await rm(join(dataDir, SLOT_DIR, name), { recursive: true, force: true })
+}
+
+/** A promotion waits this long for the slots of the receivers. It usually takes milliseconds. */
+const HOLD_WAL_MS = 500
+
+/**
+ * Makes a standby that is about to be promoted keep its WAL for the receivers. Otherwise its first checkpoint would
+ * remove segments that are not stored yet. Never throws: a receiver also creates its slot, and reports any gap.
+ */
+export async function holdWalForReceivers(standby: Site): Promise<void> {
+  const holding = (standby.streamSlots ?? []).map((slot) => withSite(standby, (client) => holdWal(client, slot)))
+  await waitAtMost(HOLD_WAL_MS, Promise.allSettled(holding))
 }
 
 /**
@@ -222,10 +235,14 @@ export async function awaitSlotFree(primary: Site): Promise<void> {
   })
 }
 
-/** Checks for inactive slots that are lost or retain more WAL than `max_wal_size`. */
+/**
+ * Checks for inactive slots that are lost or retain more WAL than `max_wal_size`. The slot of a WAL receiver is always
+ * inactive, and the receiver reports its state.
+ */
 export async function checkIdleSlots(site: Site): Promise<HealthCheckResult> {
   const idle = (await listSlots(site)).filter(
-    ({ active, walStatus }) => !active && walStatus !== null && walStatus !== 'reserved',
+    ({ name, active, walStatus }) =>
+      !active && walStatus !== null && walStatus !== 'reserved' && !site.streamSlots?.includes(name),
   )
   const descriptions = idle.map(({ name, walStatus, retainedBytes, invalidationReason: reason }) =>
     walStatus === 'lost'

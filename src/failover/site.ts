@@ -30,6 +30,8 @@ export interface Site extends WithPrograms<SiteServer> {
   /** All nodes, if the site is a Patroni cluster. */
   cluster?: SiteServer[]
   database: FailoverGroupConfig['database']
+  /** The slots of the group's WAL receivers, which belong on the primary. */
+  streamSlots?: readonly string[]
   signal?: AbortSignal
   /**
    * Set only in a rehearsal, whose restored data is untrusted. `peer` is the other server, and `toolsDir` a directory

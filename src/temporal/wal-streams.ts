@@ -2,6 +2,7 @@
 import { hash } from 'node:crypto'
 import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
+import { listGroupSources } from '../config/sites.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import { REMOVE_STREAM_SIGNAL, STREAM_WAL, type WalStream, type WalStreamState } from '../contract/wal-stream.ts'
 import { getTraits } from '../drivers/registry.ts'
@@ -23,6 +24,10 @@ export function findWalStream({ sources, archives, repositories }: Config, sourc
   const owner = [repositories[archives[archive]?.repository ?? '']?.id, archive, source].join()
   return { source, slot: `holdfast_${hash('sha256', owner).slice(0, 12)}`, host: nodes ? undefined : settings?.host }
 }
+
+/** Returns the slots that keep the WAL of a failover group's primary until it is streamed. */
+export const listStreamSlots = (config: Config, group: string): string[] =>
+  listGroupSources(config, group).flatMap((source) => findWalStream(config, source)?.slot ?? [])
 
 const getWorkflowId = ({ source, slot }: WalStream) => `${STREAM_WAL}/${source}/${slot}`
 

@@ -6,6 +6,7 @@
  * @see https://www.postgresql.org/docs/current/warm-standby.html#STREAMING-REPLICATION
  */
 import type { ReadinessCheck } from '../../contract/failover.ts'
+import { WAL_RECEIVER_NAME } from '../../contract/wal-stream.ts'
 import { type Client, queryRows } from '../../postgres/connection/client.ts'
 import { processExists, sendSignal } from '../../util/process/procfs.ts'
 import { becomesTrue } from '../../util/concurrency/wait.ts'
@@ -38,7 +39,9 @@ const DISCONNECT_TIMEOUT_MS = 2_000
 export async function checkReplicationClients(primary: Site, standby: Site): Promise<ReadinessCheck[]> {
   const ofMembers = isPatroni(primary) ? await listMemberSlots(listNodes(primary)) : []
   const all = await withSite(primary, (session) => listOtherClients(session, standby))
-  const clients = all.filter(({ slot }) => !ofMembers.includes(slot ?? ''))
+  // Holdfast's own receivers follow the primary by themselves.
+  const receivers = (primary.streamSlots ?? []).map((slot) => `${WAL_RECEIVER_NAME} ${slot}`)
+  const clients = all.filter(({ name, slot }) => !ofMembers.includes(slot ?? '') && !receivers.includes(name))
   if (clients.length === 0) return []
   const detail =
     `the switch disconnects ${clients.map(describeClient).join(', ')} from ${primary.name}. ` +

@@ -207,7 +207,7 @@ export async function configureStandby(
   const [hasStray] = await Promise.all([hasStrayTimeline({ ...site, dataDir: dir }, timeline), ensureSlot(primary)])
   if (hasStray) await appendFile(settings, formatSettings({ recovery_target_timeline: String(timeline) }))
   await markInheritedWalArchived(dir, timeline, configFrom)
-  await removeObsoleteSlots(dir, site.database.slot)
+  await removeObsoleteSlots(dir, [site.database.slot, ...(site.streamSlots ?? [])])
   const changed = ['postgresql.auto.conf', 'standby.signal', 'pg_wal/archive_status', 'pg_replslot', '.']
   await Promise.all(changed.map((name) => syncFolder(join(dir, name))))
 }

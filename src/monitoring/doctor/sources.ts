@@ -34,6 +34,7 @@ import { detectProvider } from '../../postgres/server/providers.ts'
 import { run } from '../../util/process/run.ts'
 import { parseMajorVersion, findBinDir, readProgramVersion } from '../../postgres/programs.ts'
 import { checkSlotWalLimit } from '../../failover/lag-and-slots.ts'
+import { listStreamSlots } from '../../temporal/wal-streams.ts'
 import { checkServerHealth } from '../../failover/checks/archiver-and-slots.ts'
 import { findClusterManager } from '../../failover/checks/cluster-managers.ts'
 import { findSiteArchive } from '../../failover/checks/wal-commands.ts'
@@ -406,6 +407,7 @@ async function resolveSiteServer(
     name,
     binDir,
     database: { ...database, ...(password && { password: await resolveSecret(password) }) },
+    streamSlots: listStreamSlots(config, groupName),
   }
   return {
     connection: siteConnectionString(site),

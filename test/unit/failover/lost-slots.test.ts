@@ -16,7 +16,7 @@ const checkSlots = (east: Partial<SiteFacts>, west: Partial<SiteFacts> = {}) =>
   checkMissingSlots({
     from: 'east',
     to: 'west',
-    own: 'pair',
+    own: ['pair'],
     facts: { east: { ...FACTS, ...east }, west: { ...FACTS, ...west } },
   })
 

@@ -1,0 +1,104 @@
+/** Tests a failover group whose source streams its WAL. The tests build on each other. */
+import { readFile, writeFile } from 'node:fs/promises'
+import { join } from 'node:path'
+import { afterAll, beforeAll, expect, test, vi } from 'vitest'
+import type { AdjustableConfig } from '../../scripts/quickstart/config-text.ts'
+import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
+import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
+import { approveAs, killServer } from '../../scripts/quickstart/steps-failover.ts'
+import type { PairSite } from '../../scripts/toolbox/pair.ts'
+import type { FailoverPlan, FailoverReport } from '../../src/contract/failover.ts'
+import type { RecoveryWindows } from '../../src/core/wal/pitr-plan.ts'
+import { findWalStream } from '../../src/temporal/wal-streams.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
+import { answer, holdfast } from '../support/cli.ts'
+import { postponeSchedules } from '../support/postpone-schedules.ts'
+import { waitForWorkers } from '../support/workers-ready.ts'
+
+const POLL = { timeout: 180_000, interval: 500 }
+const cleanup = createCleanup()
+let stack: Stack
+let slot: string
+
+function streamWal(config: AdjustableConfig): void {
+  const { schedules: _, ...common } = config.sources['shop-logical'] as Record<string, unknown>
+  Object.assign(config, { archives: { wal: { repository: 'hot' } } })
+  config.sources['shop-logical'] = { ...common, walSource: 'shop' }
+  config.sources['shop'] = {
+    ...common,
+    driver: 'postgres-physical',
+    engine: 'basebackup',
+    startFast: true,
+    wal: { archive: 'wal', stream: true },
+  }
+  postponeSchedules(config)
+}
+
+const cli = (...args: string[]) => ['--config', stack.configFile, ...args]
+const hasSlot = async (site: PairSite) =>
+  (await site.query(`select from pg_replication_slots where slot_name = '${slot}'`)).length > 0
+
+async function startFailover(input: object) {
+  const args = [{ group: 'shop', reason: 'test', requestedBy: 'ana', ...input }]
+  const handle = await stack.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: 'failover', args })
+  await approveAs(handle, 'bo', 'the plan is correct')
+  return handle
+}
+
+beforeAll(async () => {
+  // startStack changes TMPDIR. Stubbing it first lets afterAll restore it.
+  vi.stubEnv('TMPDIR', process.env['TMPDIR'])
+  const settings = { archive_mode: 'off', restore_command: '', wal_keep_size: '0', max_slot_wal_keep_size: '1GB' }
+  stack = await startStack(() => {}, cleanup, new AbortController().signal, { adjust: streamWal, settings })
+  slot = findWalStream(stack.config, 'shop')?.slot ?? ''
+  await waitForWorkers(stack)
+  await stack.pair.primary.query('create table writes (id int primary key); insert into writes values (1)')
+  await answer(cli('apply'))
+  await until(() => hasSlot(stack.pair.primary), { timeoutMs: POLL.timeout, label: 'the receiver' })
+  await answer(cli('backup', 'shop', '--kind', 'full'))
+}, 600_000)
+afterAll(async () => {
+  await cleanup.end()
+  vi.unstubAllEnvs()
+})
+
+test("the readiness check does not take the receiver and its slot for those of another standby", async () => {
+  const options = { taskQueue: 'holdfast', workflowId: 'readiness', args: [{ group: 'shop' }] }
+  const { checks }: FailoverPlan = await stack.client.workflow.execute('evaluateReadiness', options)
+  expect(checks.filter(({ detail }) => detail.includes(slot))).toEqual([])
+})
+
+test('a planned switch moves the slot to the new primary', { timeout: 400_000 }, async () => {
+  const { primary: east, standby: west } = stack.pair
+  await awaitUnattendedResult(await startFailover({ mode: 'planned' }))
+  expect({ east: await hasSlot(east), west: await hasSlot(west) }).toEqual({ east: false, west: true })
+})
+
+test('an unplanned failover leaves no gap if the receiver is late, and takes dumps meanwhile', {
+  timeout: 600_000,
+}, async () => {
+  const { primary: east, standby: west } = stack.pair
+  // The new primary refuses the receiver, but accepts dumps.
+  const hba = join(east.config.dataDir, 'pg_hba.conf')
+  const rules = await readFile(hba, 'utf8')
+  await writeFile(hba, `host replication all all reject\n${rules}`)
+  await east.query('select pg_reload_conf()')
+  await killServer(west)
+  const handle = await startFailover({ mode: 'unplanned', acceptLoss: true })
+
+  // These checkpoints would remove the segment of the promotion.
+  await expect.poll(() => east.query('select pg_is_in_recovery() as standby'), POLL).toEqual([{ standby: false }])
+  for (const id of [2, 3, 4]) await east.query(`insert into writes values (${id}); select pg_switch_wal(); checkpoint`)
+
+  const listDumps = async () => (await answer<{ points: object[] }>(cli('point', 'list', 'shop-logical'))).points
+  await expect.poll(listDumps, POLL).toMatchObject([{ kind: 'post_failover' }])
+  await writeFile(hba, rules)
+  await east.query('select pg_reload_conf()')
+  const { guaranteesLost } = await awaitUnattendedResult<FailoverReport>(handle)
+  expect(guaranteesLost).toContainEqual(expect.stringMatching(/no WAL of east is stored yet, so dumps of shop-logical/))
+
+  await answer(cli('backup', 'shop', '--kind', 'full'))
+  const { sources } = JSON.parse((await holdfast(cli('status', '--json'))).stdout)
+  const { window } = sources.find(({ source }: { source: string }) => source === 'shop') as { window: RecoveryWindows }
+  expect(window.gaps).toEqual([])
+})
