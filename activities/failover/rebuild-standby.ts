@@ -38,6 +38,7 @@ import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
 import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import {
+  createArchiveGet,
   createLocalSiteActivities,
   createWalCommands,
   getStopTimeoutMs,
@@ -119,7 +120,8 @@ const REBUILD_STEPS = {
     const { services, group, site } = job
     if ((await inspectSite(site)).role === 'standby') return { method: 'none', kept: await findOldDataDir(site) }
     const withRestoreCommand = createWalCommands(services.config, group, site)?.withRestoreCommand
-    await rewind({ ...(await prepareRebuild(job, input)), withRestoreCommand })
+    const request = await prepareRebuild(job, input)
+    await rewind({ ...request, withRestoreCommand, archiveGet: createArchiveGet(job, request.primary) })
     return { method: 'rewind', kept: await findOldDataDir(site) }
   },
 

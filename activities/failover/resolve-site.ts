@@ -14,11 +14,12 @@ import {
   withRestoreCommand,
 } from '../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
 import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
+import { queryValue } from '../../src/postgres/connection/client.ts'
 import { giveToPostgres } from '../../src/postgres/instance/isolated-instance.ts'
 import { withControlFileDir } from '../../src/failover/control-data.ts'
 import type { ArchivePush } from '../../src/failover/archive-status.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
-import { findLeader, resolveSiteBinDir, type Site } from '../../src/failover/site.ts'
+import { findLeader, resolveSiteBinDir, type Site, withSite } from '../../src/failover/site.ts'
 import { requireLocalSite } from '../../src/failover/site-location.ts'
 import type { ArchiveGet } from '../../src/postgres/replication/wal-files.ts'
 import { listStreamSlots } from '../../src/temporal/wal-streams.ts'
@@ -119,7 +120,7 @@ export interface SiteRef {
 }
 
 /** The dependencies of the steps that act on a site. */
-export type SiteServices = Pick<Services, 'config' | 'store'>
+export type SiteServices = Pick<Services, 'config' | 'store' | 'repositoryDriver'>
 
 /** The context of a step that acts on one site. */
 export interface SiteJob extends AttemptContext {
@@ -209,5 +210,26 @@ export function createWalCommands(config: Config, group: FailoverGroupConfig, si
     },
     withRestoreCommand: (use) =>
       withRestoreCommand(clients, { pgPath: getRebuildPaths(site.dataDir).rebuild, signal }, use),
+  }
+}
+
+/**
+ * Returns a function that fetches whole segments from the archive of the group's source, or undefined if the group has
+ * no source. The archive is opened on first use.
+ *
+ * @param primary - Identifies the cluster.
+ */
+export function createArchiveGet({ services, group }: SiteJob, primary: Site): ArchiveGet | undefined {
+  const { source } = group
+  if (source === undefined) return undefined
+  const open = async () => {
+    const sql = 'select system_identifier::text from pg_control_system()'
+    const systemId = await withSite(primary, (client) => queryValue(client, sql))
+    return (await services.repositoryDriver(source)).pointInTime?.openSegments?.(systemId)
+  }
+  let opened: ReturnType<typeof open> | undefined
+  return async (segment, into) => {
+    opened ??= open()
+    return (await opened)?.(segment, into) ?? false
   }
 }

@@ -112,6 +112,11 @@ export interface PointInTime<C> {
    * Throws if the server cannot be reached.
    */
   findServerProblems?(source: SourceContext<C>, request: ServerProbeRequest): Promise<ServerProblem[]>
+  /**
+   * Returns a function that copies a segment of the cluster `systemId` from the archive to the path `to`. That function
+   * resolves to false unless the archive has the whole segment. Needs no live server.
+   */
+  openSegments?(source: SourceContext<C>, systemId: string): (segment: string, to: string) => Promise<boolean>
   /** Opens the archived WAL that follows the base backup `manifest`. Its downloads go to the new directory `dir`. */
   openRecords?(
     source: SourceContext<C>,

@@ -1,14 +1,16 @@
 /** Tests a failover group whose source streams its WAL. The tests build on each other. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, expect, test, vi } from 'vitest'
+import { afterAll, beforeAll, expect, onTestFinished, test, vi } from 'vitest'
 import type { AdjustableConfig } from '../../scripts/quickstart/config-text.ts'
 import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { approveAs, killServer } from '../../scripts/quickstart/steps-failover.ts'
 import type { PairSite } from '../../scripts/toolbox/pair.ts'
-import type { FailoverPlan, FailoverReport } from '../../src/contract/failover.ts'
+import type { FailoverPlan, FailoverReport, StandbyReport } from '../../src/contract/failover.ts'
 import type { RecoveryWindows } from '../../src/core/wal/pitr-plan.ts'
+import type { RepositoryConfig } from '../../src/repository/config.ts'
+import { openStore } from '../../src/repository/stores/open.ts'
 import { findWalStream } from '../../src/temporal/wal-streams.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { answer, holdfast } from '../support/cli.ts'
@@ -62,7 +64,7 @@ afterAll(async () => {
   vi.unstubAllEnvs()
 })
 
-test("the readiness check does not take the receiver and its slot for those of another standby", async () => {
+test('the readiness check does not take the receiver and its slot for those of another standby', async () => {
   const options = { taskQueue: 'holdfast', workflowId: 'readiness', args: [{ group: 'shop' }] }
   const { checks }: FailoverPlan = await stack.client.workflow.execute('evaluateReadiness', options)
   expect(checks.filter(({ detail }) => detail.includes(slot))).toEqual([])
@@ -101,4 +103,54 @@ test('an unplanned failover leaves no gap if the receiver is late, and takes dum
   const { sources } = JSON.parse((await holdfast(cli('status', '--json'))).stdout)
   const { window } = sources.find(({ source }: { source: string }) => source === 'shop') as { window: RecoveryWindows }
   expect(window.gaps).toEqual([])
+})
+
+/** Makes the primary store its WAL, and then recycle it. */
+async function recycleWal(primary: PairSite): Promise<void> {
+  await primary.query('insert into writes select max(id) + 1 from writes; select pg_switch_wal()')
+  const [row] = await primary.query('select pg_current_wal_lsn() as lsn, pg_walfile_name(pg_current_wal_lsn()) as last')
+  const isRecycled = async () => {
+    await primary.query('insert into writes select max(id) + 1 from writes; select pg_switch_wal(); checkpoint')
+    return (
+      (await primary.query(`select from pg_ls_waldir() where length(name) = 24 and name <= '${row?.['last']}'`))
+        .length === 0
+    )
+  }
+  await until(isRecycled, { timeoutMs: POLL.timeout, everyMs: 2_000, label: 'the WAL to be recycled' })
+}
+
+async function rebuildStandby(primary: PairSite, standby: PairSite): Promise<StandbyReport> {
+  const args = [{ group: 'shop', requestedBy: 'ana' }]
+  const options = { taskQueue: 'holdfast', workflowId: 'rebuild', args }
+  const report = await awaitUnattendedResult<StandbyReport>(
+    await stack.client.workflow.start('rebuildStandby', options),
+  )
+  const sql = 'select id from writes order by id'
+  expect(await standby.query(sql)).toEqual(await primary.query(sql))
+  expect(await hasSlot(standby)).toBe(false)
+  return report
+}
+
+test('the old primary gets the WAL from the archive if the new one has recycled it', { timeout: 600_000 }, async () => {
+  const { primary: east, standby: west } = stack.pair
+  await recycleWal(east)
+  expect(await rebuildStandby(east, west)).toMatchObject({ method: 'rewind' })
+})
+
+test('the old primary is cloned if the archive lacks that WAL too', { timeout: 600_000 }, async () => {
+  const { primary: east, standby: west } = stack.pair
+  await killServer(east)
+  const handle = await startFailover({ mode: 'unplanned', acceptLoss: true })
+  const { protection, guaranteesLost } = await awaitUnattendedResult<FailoverReport>(handle)
+  expect([protection?.backup, guaranteesLost]).toEqual([expect.any(String), []])
+
+  await recycleWal(west)
+  const store = await openStore('hot', stack.config.repositories['hot'] as RepositoryConfig)
+  onTestFinished(() => store.close())
+  for await (const { key } of store.list('holdfast/wal/'))
+    if (key.includes(protection?.segment ?? 'no segment')) await store.delete(key)
+  expect(await rebuildStandby(west, east)).toMatchObject({
+    method: 'reclone',
+    methodReason: expect.stringContaining(`no archive has ${protection?.segment}`),
+  })
 })

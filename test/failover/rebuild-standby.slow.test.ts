@@ -119,7 +119,7 @@ function failbackActivities(epoch: number): Fakes {
   const services: Pick<Services, 'config' | 'store'> = { config: config as unknown as Config, store: async () => store }
   return {
     ...failoverGroupFakes({ epoch, from: 'west', to: 'east', fromHost: 'db2', toHost: 'db1' }),
-    ...createRebuildActivities(services),
+    ...createRebuildActivities(services as Services),
   }
 }
 

@@ -103,6 +103,10 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         return planReplayRange(await engine.openArchive(source, systemId).archive(systemId), from, to)
       },
       findServerProblems,
+      openSegments(source, systemId) {
+        const archive = engine.openArchive(source, systemId)
+        return async (segment, to) => (await archive.hasWal(segment)) && archive.archiveGet(segment, to)
+      },
       openRecords: (source, request) => openRecords(engine, { ...request, ...source }),
       replayCommit: (source, request) => replayCommit(engine, { ...request, ...source }),
       ...engine.pointInTime,

@@ -20,18 +20,22 @@ import { copyDataDirectory, type DivergencePoint, ensureOldDataCopy, removeFolde
 import { giveTreeToPostgres } from '../../postgres/instance/isolated-instance.ts'
 import { formatSettings } from '../../postgres/server/server-settings.ts'
 import { makeStartableAsPrimary, markRebuildBegun, type RebuildPaths } from './progress-file.ts'
+import type { ArchiveGet } from '../../postgres/replication/wal-files.ts'
+import { provideRecycledWal } from './recycled-wal.ts'
 import { ensurePlaceholderDir, type RebuildRequest, type RebuildResult, runRebuild } from './shared-steps.ts'
 
 export interface RewindRequest extends RebuildRequest {
   /** Provides the command that fetches WAL that the site has recycled. Defaults to the site's own `restore_command`. */
   withRestoreCommand?(use: (restoreCommand: string, signal?: AbortSignal) => Promise<unknown>): Promise<unknown>
+  /** Fetches the WAL that the primary has recycled, for a site without a `restore_command`. */
+  archiveGet?: ArchiveGet
 }
 
 /**
  * Copies the old data directory, rewinds the site and starts it as a standby. Safe to retry after an interruption at
  * any step.
  *
- * @throws REWIND_FAILED if the site cannot be rewound. Use `reclone` then. The old data is preserved.
+ * @throws REWIND_FAILED if the site cannot be rewound, or its WAL is gone. Use `reclone` then. The old data is preserved.
  * @throws SOURCE_UNFIT if no configured role has the privileges that pg_rewind needs.
  */
 export async function rewind(request: RewindRequest): Promise<RebuildResult> {
@@ -97,6 +101,7 @@ async function runRewind(
   )
   const { stdout, stderr } = await runUnderEpoch(site, epoch, command, { waitMs: 30_000 }).catch(throwAsRewindFailure)
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(site, fork, target)
+  if (!restores) await provideRecycledWal(request, target, request.archiveGet)
 }
 
 /**
