@@ -105,21 +105,44 @@ async function tryCandidates(
   found: MistakeSearch,
 ): Promise<UndoOutcome> {
   const candidates = request.undo === undefined ? found.proposed : [requireNamed(request, found)]
+  const queue = [...candidates]
+  const skipped: UndoCandidate[] = []
   const refusals: unknown[] = []
-  for (const [index, chosen] of candidates.entries()) {
+  for (const [index, chosen] of queue.entries()) {
     const states = { ...(await provideStates(services, context, request, found, chosen)), candidate: chosen }
     // An older transaction may precede a column that the request names.
     const report = await restoreStateBefore(services, context, request, states).catch((error: unknown) => {
       if (!hasErrorCode(error, 'INPUT_INVALID') || refusals.push(error) === candidates.length) throw error
     })
-    const choice = { chosen, skipped: candidates.slice(0, index), otherTables: states.others }
-    if (report) return { report, notes: describeChoice(request, found, choice) }
+
+    const isUseful = report && (request.undo !== undefined || hasChangesToUndo(report, chosen))
+    const isDeferred = isUseful && !request.revert && mayBeLostAgain(report, chosen, candidates.slice(index + 1))
+    if (isUseful && !isDeferred)
+      return { report, notes: describeChoice(request, found, { chosen, skipped, otherTables: states.others }) }
+
+    if (isDeferred) queue.push(chosen)
+    else skipped.push(chosen)
+    const driver = await services.repositoryDriver(request.source, context.host)
+    if (report) await driver.destroy({ dir: instanceDir(services, request.source, report.instance) })
   }
   return { notes: describeFallback(request, found) }
 }
 
+const hasChangesToUndo = ({ tables = [], undo }: RestoreReport, candidate: UndoCandidate): boolean =>
+  tables.some(({ isUnchanged }) => !isUnchanged) ||
+  (undo?.changed !== undefined && candidate.updated > estimateLostRows(candidate))
+
+/**
+ * Returns true if a later transaction among `others` has lost at least as many rows as would come back. The rows may
+ * have been repaired, edited and lost again, and would then come back with outdated values.
+ */
+function mayBeLostAgain({ tables = [] }: RestoreReport, chosen: UndoCandidate, others: readonly UndoCandidate[]) {
+  const rows = tables.reduce((sum, { counts, lostWith }) => sum + (lostWith ? 0 : (counts?.restored ?? 0)), 0)
+  return rows > 0 && others.some((other) => other.time > chosen.time && estimateLostRows(other) >= rows)
+}
+
 function requireNamed({ source, tables, undo }: UndoRequest, { named, search }: MistakeSearch): UndoCandidate {
-  if (named) return named
+  if (named) return named.table || named.ddl ? named : { ...named, table: tables.join(', ') }
   throw errors.notFound(
     [
       `No committed transaction ${undo} has deleted, updated or dropped anything in ${source}`,
@@ -194,7 +217,7 @@ async function provideStates(
   }
 }
 
-/** Returns undefined, and leaves no instance, if a proposed transaction has nothing to undo for the request. */
+/** Returns undefined if a requested table did not exist before a proposed transaction. */
 async function restoreStateBefore(
   services: Services,
   context: AttemptContext,
@@ -225,13 +248,5 @@ async function restoreStateBefore(
       dir: instanceDir(services, source, instance),
     },
   )
-
-  const hasRows = report.tables?.some(({ isUnchanged }) => !isUnchanged)
-  const isUpdate = report.undo?.changed && candidate.updated > estimateLostRows(candidate)
-  if (named !== undefined || hasRows || isUpdate)
-    return { ...report, warnings: [...states.warnings, ...(report.warnings ?? [])] }
-  await (await services.repositoryDriver(source, context.host)).destroy({
-    dir: instanceDir(services, source, report.instance),
-  })
-  return undefined
+  return { ...report, warnings: [...states.warnings, ...(report.warnings ?? [])] }
 }

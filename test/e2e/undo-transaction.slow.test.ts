@@ -115,6 +115,29 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     expect(await count(`${side} where note = 'note ' || id`)).toBe(120)
   })
 
+  it('undoes the later of two losses of the same rows, also if the first was repaired by hand', async () => {
+    await sql(create('twice'), 'delete from twice', fill('twice', 1, 100), `update twice set note = 'new'`)
+    await sql('delete from twice where id <= 30')
+    await repair('twice')
+    expect(await count(`twice where note = 'new'`)).toBe(100)
+  })
+
+  it('follows a renamed table and its cascade, warns of nothing else, and leaves its sequence alone', async () => {
+    await sql(
+      `create table teams (id serial primary key, note text); insert into teams select from generate_series(1, 20);
+       create table members (team int references teams on delete cascade); insert into members select id from teams;
+       create table jobs (team int) partition by list (team); create table other_jobs partition of jobs default;
+       alter table other_jobs add foreign key (team) references teams`,
+      'delete from teams where id > 5',
+      `update teams set note = 'later' where id = 1`,
+      'alter table teams rename to squads; create schema people; alter table members set schema people',
+    )
+    const found = await preview('squads')
+    expect(found.text).not.toMatch(/warning|may have lost|restarted/)
+    expect(await confirmRepair(site, found)).toMatch(/15 missing rows into public.squads.*15 missing rows into people/s)
+    expect(await count('teams_id_seq where last_value = 20')).toBe(1)
+  })
+
   it('uses the dumps after a loop of small transactions, and counts the newer rows as unknown', async () => {
     await sql(
       'do $$ begin for n in 1..40 loop delete from queue where id = n; commit; end loop; end $$',

@@ -13,6 +13,8 @@ export const repairSchema = z.object({
   replacesAfter: isoTime.optional(),
   /** The tables of a copy-back. */
   tables: z.array(z.string()).optional(),
+  /** The time of the data that a copy-back used. A state from the WAL has no ID that shows it. */
+  dataTime: isoTime.optional(),
   /** The ID of the copy-back's own transaction, if the source has WAL. */
   xid: z.number().optional(),
   /** The transaction whose rows have come back or, with `columns`, whose values were reverted. */

@@ -128,9 +128,11 @@ function isSignificant({ kind, rows, before }: TableChange, hasHistory: boolean)
   return rows >= before * MIN_FRACTION[kind] || (kind === 'deleted' && hasHistory && rows >= MIN_DELETED_ROWS)
 }
 
-/** Returns true if a repair from an earlier backup has brought back at least half of the rows, or has updated rows. */
-function isRepaired({ table, kind, id, rows }: TableChange, { current, previous, repairs }: ChangeInput): boolean {
-  if (!repairs.some((repair) => coversTable(repair, table) && (repair.from ?? '') < id)) return false
+/** Returns true if a repair from an earlier state has brought back at least half of the rows, or has updated rows. */
+function isRepaired({ table, kind, id, at, rows }: TableChange, { current, previous, repairs }: ChangeInput): boolean {
+  const isEarlier = ({ from = '', dataTime = at }: Repair) =>
+    from < id || (from !== id && Date.parse(dataTime) < Date.parse(at))
+  if (!repairs.some((repair) => coversTable(repair, table) && isEarlier(repair))) return false
   const activity = computeActivity(previous.counters?.get(table), current.counters?.get(table))
   if (kind === 'updated') return activity?.updated !== 0
   const growth = (current.rows.get(table) ?? 0) - (previous.rows.get(table) ?? 0)

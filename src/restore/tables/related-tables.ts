@@ -123,7 +123,7 @@ export async function selectRelatedRows(
     for (const key of await listIncomingKeys(sessions.live, parent.name)) {
       const child = await findTable(sessions.restored, key.child)
       if (!child || !hasColumns(child, key.columns) || !hasColumns(parent, key.referencedColumns)) continue
-      const warn = (id: Warning['id'], message: string) => warnings.set(JSON.stringify(key), { id, message })
+      const warn = (id: Warning['id'], message: string) => warnings.set(message, { id, message })
       const option = `--table ${quoteShellArg(child.name)}${databases.undo ? ` --undo ${databases.undo.xid}` : ''}`
       const parentRows = tracker.find(parent.name)
       if (!parentRows || !hasRestoredRows(databases, child.name)) {

@@ -6,6 +6,7 @@ import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { queryColumn, queryRows } from '../../postgres/connection/client.ts'
+import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { findSequencePosition } from './referrers.ts'
@@ -15,30 +16,61 @@ import type { TableInfo } from './table-info.ts'
 const COLUMN_SEQUENCES_SQL = `with tables (oid) as (
     select to_regclass(name)::oid from unnest($1::text[]) name union select pg_partition_ancestors(to_regclass(name)) from unnest($1::text[]) name
   )
-  select attrelid::regclass::text as table, attname as column, seqrelid::regclass::text as name from (
+  select attrelid::regclass::text as table, attname as column, seqrelid::regclass::text as name,
+    atttypid in ('int2'::regtype, 'int4'::regtype, 'int8'::regtype, 'numeric'::regtype) as "isNumber" from (
     select refobjid, refobjsubid, objid from pg_depend
       where classid = 'pg_class'::regclass and refclassid = 'pg_class'::regclass and refobjid in (table tables) and deptype in ('a', 'i')
     union select adrelid, adnum, refobjid from pg_attrdef join pg_depend on classid = 'pg_attrdef'::regclass and objid = oid
       where adrelid in (table tables) and refclassid = 'pg_class'::regclass
   ) used (relid, number, seqid) join pg_sequence on seqrelid = seqid join pg_attribute on (attrelid, attnum) = (relid, number) order by 3`
 
-type ColumnSequence = Record<'table' | 'column' | 'name', string>
+type ColumnSequence = Record<'table' | 'column' | 'name', string> & { isNumber: boolean }
+
+/** A restored sequence with the columns that use it, and a live sequence. */
+interface SequencePair {
+  old: string
+  columns: ColumnSequence[]
+  name: string
+}
 
 /** Pairs each restored sequence with the live sequences that have the same name or serve the same column. */
-async function pairSequences(
-  { restored, live }: TableRestoreSessions,
-  { tree }: TableInfo,
-): Promise<{ old: string; name: string }[]> {
+async function pairSequences({ restored, live }: TableRestoreSessions, { tree }: TableInfo): Promise<SequencePair[]> {
   const before = await queryRows<ColumnSequence>(restored, COLUMN_SEQUENCES_SQL, tree)
   const now = await queryRows<ColumnSequence>(live, COLUMN_SEQUENCES_SQL, [
     ...new Set(before.map(({ table }) => table)),
   ])
-  return before.flatMap(({ table, column, name: old }) => {
-    const ofColumn = now
-      .filter((current) => current.table === table && current.column === column)
+  return [...Map.groupBy(before, ({ name }) => name)].flatMap(([old, columns]) => {
+    const ofColumns = now
+      .filter((current) => columns.some(({ table, column }) => current.table === table && current.column === column))
       .map(({ name }) => name)
-    return [...new Set([old, ...ofColumn])].map((name) => ({ old, name }))
+    return [...new Set([old, ...ofColumns])].map((name) => ({ old, columns, name }))
   })
+}
+
+/** PostgreSQL logs a sequence this many values ahead (`SEQ_LOG_VALS`), so a replayed one is ahead of the live one. */
+const LOGGED_VALUES = 32
+
+/**
+ * Returns true if a live sequence only seems behind the value `last`, because that came from the WAL: it is close to
+ * that value, and has passed all restored values of its numeric columns.
+ */
+async function isOnlyLoggedAhead(
+  { restored, live }: TableRestoreSessions,
+  { name, columns }: SequencePair,
+  { oid, last }: { oid: number; last: string },
+): Promise<boolean> {
+  const [current] = await queryRows<{ value: string; isAscending: boolean }>(
+    live,
+    `select s.last_value::text as value, p.seqincrement > 0 as "isAscending" from ${name} s join pg_sequence p on p.seqrelid = ${oid}
+     where s.is_called and (${last}::numeric - s.last_value) / p.seqincrement <= ${LOGGED_VALUES}`,
+  )
+  if (!current || !columns.every(({ isNumber }) => isNumber)) return false
+  for (const { table, column } of columns) {
+    const isAhead = `t.${quoteIdentifier(column)} ${current.isAscending ? '>' : '<'} $1::int8`
+    if ((await queryRows(restored, `select from ${table} t where ${isAhead} limit 1`, current.value)).length > 0)
+      return false
+  }
+  return true
 }
 
 /**
@@ -48,20 +80,17 @@ async function pairSequences(
 async function findRestartedSequences(sessions: TableRestoreSessions, { table }: TableRestorePlan) {
   const { restored, live } = sessions
   const found: { old: string; name: string; buildAdvanceSql(value?: string): string }[] = []
-  const pairs = new Map((await pairSequences(sessions, table)).map((pair) => [JSON.stringify(pair), pair]))
-  for (const { old, name } of pairs.values()) {
+  for (const pair of await pairSequences(sessions, table)) {
+    const { old, name } = pair
     const findSequence = 'select seqrelid from pg_sequence where seqrelid = to_regclass($1) and not seqcycle'
     const [oid] = await queryColumn<number>(live, findSequence, name)
     if (oid === undefined) continue
     const [last] = await queryColumn<string | null>(restored, 'select pg_sequence_last_value($1)', old)
     const isBehind = (value = last) => `from ${name} join pg_sequence on seqrelid = ${oid}
       where sign(${value}::numeric - last_value) = sign(seqincrement::numeric) or last_value = ${value} and not is_called`
-    if ((await live.query(`select ${isBehind()}`)).rowCount)
-      found.push({
-        old,
-        name,
-        buildAdvanceSql: (value) => `select setval(${oid}, ${value ?? last}) ${isBehind(value)}`,
-      })
+    if (!last || !(await live.query(`select ${isBehind()}`)).rowCount) continue
+    if (await isOnlyLoggedAhead(sessions, pair, { oid, last })) continue
+    found.push({ old, name, buildAdvanceSql: (value) => `select setval(${oid}, ${value ?? last}) ${isBehind(value)}` })
   }
   return found
 }

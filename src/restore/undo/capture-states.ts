@@ -24,6 +24,7 @@ import { dumpDatabase, openPoint, type ReplayJob, type StoredPoint, withBaseBack
 import { openTemporaryRepository } from '../wal/temporary-repository.ts'
 import type { WalTransaction } from './read-transactions.ts'
 import type { MistakeSearch } from './search-wal.ts'
+import { listRenames, renameTables, type TableRename } from './renamed-tables.ts'
 import { listTableParts } from './searched-tables.ts'
 import { type ChangedTable, hasHiddenUpdates, saveUpdatedRows } from './updated-rows.ts'
 
@@ -126,6 +127,7 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
   }
   let name = ''
   let dumped: string[] = []
+  let renames: TableRename[] = []
 
   const withSession = <T>(server: string, use: (client: Client) => Promise<T>) =>
     withRestoredSession(withDatabase(server, name), job.signal, use)
@@ -143,8 +145,13 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
     if (!name)
       throw errors.notFound(`The server had no database ${plan.source} at ${plan.time}`, { object: plan.source })
 
-    // pg_dump would wait for ever for a table that DDL has locked.
+    // pg_dump would wait for ever for a table that DDL has locked, and a paused instance cannot rename a table.
     let copy = (await queryValue<boolean>(paused, HAS_LOCKS_SQL, plan.oid)) ? await promoteCopy() : undefined
+    const files = await withSession(copy ?? paused, readTableFiles)
+    renames = listRenames(files, found.liveTables, request.tables, (file) => hasChangedFile(transaction, file))
+    if (renames.length > 0) copy ??= await promoteCopy()
+    if (copy) await withSession(copy, (client) => renameTables(client, renames))
+
     const { needed, related, ...names } = await withSession(copy ?? paused, (client) =>
       selectTables(client, request, transaction),
     )
@@ -164,23 +171,27 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
 
     // The settings of the source may exclude a table.
     const { id, content } = await dump(copy ?? paused)
-    const defined = new Set(Object.keys({ ...content?.columns, ...content?.tables }).map(unquoteKeywords))
+    const described = { ...content?.columns, ...content?.tables, ...content?.partitionParents }
+    const defined = new Set(Object.keys(described).map(unquoteKeywords))
     Object.assign(states, names, {
       before: id,
       related: related.filter((table) => defined.has(unquoteKeywords(table))),
     })
   }
   const readAfter = async (connection: string) => {
+    await withSession(connection, (client) => renameTables(client, renames))
     states.after = (await dump(connection)).id
   }
   return { states, readBefore, readAfter }
 }
 
+const hasChangedFile = ({ files, removed }: WalTransaction, file: number): boolean =>
+  files.has(file) || removed.some((old) => old.file === file)
+
 /** Finds the tables whose rows are needed: the requested ones, and those that refer to them and were changed too. */
 async function selectTables(before: Client, { tables, withRelated }: CaptureRequest, transaction: WalTransaction) {
   const files = await readTableFiles(before)
-  const isChanged = (file: number) =>
-    transaction.files.has(file) || transaction.removed.some((old) => old.file === file)
+  const isChanged = (file: number) => hasChangedFile(transaction, file)
   const describe = async (typed: string): Promise<ChangedTable | undefined> => {
     const table = await findTable(before, typed)
     if (!table || !files[table.name]) return undefined

@@ -11,19 +11,25 @@ import {
 import { formatRowCount, formatShortList } from '../../core/format.ts'
 import { describeTableDrop } from '../../core/retention/table-changes.ts'
 import { formatTableHistoryCommand } from '../../core/shell.ts'
-import { estimateLostRows } from './propose-candidates.ts'
+import { estimateLostRows, NEGLIGIBLE_FACTOR, omitFromMinutes } from './propose-candidates.ts'
 import type { MistakeQuery, MistakeSearch } from './search-wal.ts'
 
 const MAX_NAMED = 4
 
-/** Names the largest candidates besides those that were tried. */
+/** Names the largest candidates besides those that were tried, unless they are negligible next to `chosen`. */
 function describeOthers(
   { source, tables, revert }: MistakeQuery,
   found: MistakeSearch,
   tried: readonly UndoCandidate[],
+  chosen?: UndoCandidate,
 ): string[] {
   const getSize = (candidate: UndoCandidate) => Math.max(candidate.updated, revert ? 0 : estimateLostRows(candidate))
-  const largest = found.search.candidates.toSorted((a, b) => getSize(b) - getSize(a))
+  const largest = found.search.candidates
+    .filter(
+      (candidate) =>
+        !chosen || estimateLostRows(candidate) > 0 || candidate.updated * NEGLIGIBLE_FACTOR > getSize(chosen),
+    )
+    .sort((a, b) => getSize(b) - getSize(a))
   const others = [...new Set([...found.proposed, ...largest])].filter(
     (candidate) =>
       getSize(candidate) > 0 && !labelCandidate(candidate) && !tried.some(({ xid }) => xid === candidate.xid),
@@ -46,7 +52,12 @@ function describeLoop({ revert }: MistakeQuery, { search, proposed }: MistakeSea
   if (revert || rest <= rows) return []
   return [
     `Transactions that do not stand out deleted ${formatRowCount(rest)} in all. If they were the mistake, add --time with their first minute:`,
-    ...describeMinutes(search),
+    ...describeMinutes(
+      omitFromMinutes(
+        search,
+        proposed.filter(({ undoneBy }) => !undoneBy),
+      ),
+    ),
   ]
 }
 
@@ -61,7 +72,8 @@ export function describeChoice(
   found: MistakeSearch,
   { chosen, skipped, otherTables }: { chosen: UndoCandidate; skipped: readonly UndoCandidate[]; otherTables: string[] },
 ): string[] {
-  const command = formatUndoCommand({ source: query.source, tables: ['NAME'] }, chosen.xid)
+  const tables = otherTables.length === 1 ? otherTables : ['NAME']
+  const command = formatUndoCommand({ source: query.source, tables }, chosen.xid)
   const elsewhere =
     otherTables.length > 0 ? [`It also changed ${formatShortList(otherTables)}. To see that: ${command}`] : []
   if (query.undo !== undefined) return elsewhere
@@ -74,7 +86,7 @@ export function describeChoice(
       .flatMap(({ xid }) =>
         xid === chosen.xid ? [] : `Transaction ${xid} is undone already. Check that this one was a mistake too`,
       ),
-    ...describeOthers(query, found, [chosen, ...skipped]),
+    ...describeOthers(query, found, [chosen, ...skipped], chosen),
     ...describeLoop(query, found, Math.max(estimateLostRows(chosen), chosen.updated)),
     ...describeSearchRange(found.search),
   ]

@@ -9,7 +9,7 @@ const MAX_PROPOSED = 4
 /** Two changes are similar if neither has this many times the rows of the other. */
 const SIMILAR_FACTOR = 3
 /** A change is negligible next to one that is this many times as large. */
-const NEGLIGIBLE_FACTOR = 10
+export const NEGLIGIBLE_FACTOR = 10
 /** Applications change this many rows at once all the time. */
 const FEW_ROWS = 10
 
@@ -19,17 +19,42 @@ interface RepairScope {
   revert?: readonly string[]
 }
 
-/** Marks the copy-backs of `tables`, and the transactions that they have undone. */
-export function markRepairs(search: WalSearch, repairs: readonly Repair[], tables: readonly string[]): WalSearch {
+/** A searched table, by the name that the user typed, with the tables above and below it in a partition tree. */
+export interface TableFamily {
+  name: string
+  ancestors: readonly string[]
+  descendants: readonly string[]
+}
+
+/** Returns true if a copy-back has covered the change of a candidate in a table, under whichever name. */
+function coversChange({ tables = [] }: Repair, candidate: UndoCandidate, family: TableFamily): boolean {
+  // The repair of a truncation names only the partitions that had rows.
+  const parts = candidate.isPartition ? [candidate.table ?? ''] : candidate.ddl ? family.descendants : []
+  return [family.name, ...family.ancestors, ...parts].some((name) => matchTables(name, tables).length > 0)
+}
+
+/** Marks the copy-backs, and the transactions whose changes of the searched tables they have undone. */
+export function markRepairs(search: WalSearch, repairs: readonly Repair[], tables: readonly TableFamily[]): WalSearch {
   const candidates = search.candidates.map((candidate): UndoCandidate => {
-    const later = repairs.filter(({ undone }) => undone?.xid === candidate.xid)
-    const undoneBy = later
-      .filter((repair) => tables.every((table) => matchTables(table, repair.tables ?? []).length > 0))
+    const undoneBy = repairs
+      .filter(({ undone }) => undone?.xid === candidate.xid)
+      .filter((repair) => tables.every((family) => coversChange(repair, candidate, family)))
       .map(({ at, undone }) => ({ at, columns: undone?.columns }))
     const isRepair = repairs.some(({ xid }) => xid === candidate.xid)
     return { ...candidate, ...(isRepair && { isRepair }), ...(undoneBy.length > 0 && { undoneBy }) }
   })
-  return { ...search, candidates }
+  const undone = candidates.filter(({ undoneBy }) => undoneBy)
+  return omitFromMinutes({ ...search, candidates }, undone)
+}
+
+/** Returns the search without the deletions of some candidates in its `minutes`. */
+export function omitFromMinutes(search: WalSearch, omitted: readonly UndoCandidate[]): WalSearch {
+  const minutes = search.minutes.map(({ minute, rows, transactions }) => {
+    const own = omitted.filter(({ time, deleted }) => deleted > 0 && time.startsWith(minute.slice(0, 16)))
+    const rest = own.reduce((sum, { deleted }) => sum - deleted, rows)
+    return { minute, rows: rest, transactions: transactions - own.length }
+  })
+  return { ...search, minutes: minutes.filter(({ rows }) => rows > 0) }
 }
 
 const isDestructive = ({ ddl }: UndoCandidate): boolean =>

@@ -51,6 +51,8 @@ export interface MistakeSearch extends FoundCandidates {
   history: RecoveryHistory
   window: HistoryWindow
   database: number
+  /** The tables of the live database. Empty if it did not answer. */
+  liveTables: TableFiles
   /** The repository of the base backups and the WAL, if the user has named one that has them. */
   repository?: string
   /** Valid until the directory of the search is removed. */
@@ -93,7 +95,7 @@ export async function searchWal(job: ReplayJob, history: RecoveryHistory, query:
 
   const xid = query.undo === undefined ? undefined : toWalXid(query.undo)
   const decide = (found: WalSearch) => {
-    const search = markRepairs(found, listRepairs(points), query.tables)
+    const search = markRepairs(found, listRepairs(points), tables.families)
     const proposed = xid === undefined && !isUnlogged ? proposeCandidates(search, query) : []
     const isBeyond = xid === undefined && isLossBeyondSearch(search, proposed, drop)
     return { search, proposed: isBeyond ? [] : proposed, earlierLoss: isBeyond ? drop : undefined }
@@ -121,7 +123,8 @@ export async function searchWal(job: ReplayJob, history: RecoveryHistory, query:
     if (!live)
       limits.push('The live database did not answer, so new partitions and dropped columns were not recognized')
     else if (isUnlogged) limits.push('The WAL has no rows of unlogged tables')
-    return { ...found, ...decide(found.search), history, window, database, repository, reader }
+    const liveTables = live?.tables ?? {}
+    return { ...found, ...decide(found.search), history, window, database, liveTables, repository, reader }
   })
 }
 

@@ -5,6 +5,7 @@ import type { TableFiles } from '../../core/records/table-activity.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { readTableFiles } from '../../postgres/backup/table-files.ts'
 import { type Client, queryRow } from '../../postgres/connection/client.ts'
+import type { TableFamily } from './propose-candidates.ts'
 import type { WalTransaction } from './read-transactions.ts'
 
 /** The catalog of the live database. */
@@ -49,6 +50,11 @@ export function listTableParts(tables: TableFiles, typedNames: readonly string[]
   return typedNames.flatMap((typed) => matchTables(typed, Object.keys(tables))).flatMap((name) => list(name, name))
 }
 
+function listAncestors(tables: TableFiles, name: string): string[] {
+  const parent = Object.keys(tables).find((other) => tables[other]?.[0] === tables[name]?.[2])
+  return parent === undefined ? [] : [parent, ...listAncestors(tables, parent)]
+}
+
 /** The most serious comes first. */
 const DDL_ORDER: UndoCandidate['ddl'][] = ['dropped', 'truncated', 'column-dropped', 'altered', 'rewritten']
 
@@ -58,6 +64,8 @@ export class SearchedTables {
   readonly parts = new Map<number, TablePart>()
   /** By file node. */
   readonly files = new Map<number, TablePart>()
+  /** One for each typed name. */
+  readonly families: TableFamily[]
   readonly #knownOids = new Set<number>()
   readonly #liveOids: Set<number> | undefined
   readonly #typedNames: readonly string[]
@@ -65,6 +73,7 @@ export class SearchedTables {
 
   constructor(typedNames: readonly string[], live: LiveCatalog | undefined) {
     this.#typedNames = typedNames
+    this.families = typedNames.map((name) => ({ name, ancestors: [], descendants: [] }))
     this.#live = live
     this.#liveOids = live && new Set(Object.values(live.tables).map(([oid]) => oid))
     if (live) this.addCatalog(live.tables)
@@ -79,6 +88,12 @@ export class SearchedTables {
       this.parts.set(oid, part)
       // The first file of a table is named after its OID.
       if (file !== 0) this.files.set(oid, part).set(file, part)
+    }
+    for (const family of this.families) {
+      const parts = listTableParts(tables, [family.name])
+      const ancestors = parts.flatMap(({ name, root }) => (name === root ? listAncestors(tables, name) : []))
+      family.ancestors = [...new Set([...family.ancestors, ...ancestors])]
+      family.descendants = [...new Set([...family.descendants, ...parts.map(({ name }) => name)])]
     }
   }
 

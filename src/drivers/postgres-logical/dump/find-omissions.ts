@@ -64,6 +64,7 @@ export async function recordDumpOmissions(omissions: OmissionCollector, snapshot
     const lacksRows = kind === 'r' && !withRows.has(oid)
     if (!isSelected(relation)) return lacksRows || !dumped.has(key) ? configured : undefined
     if (!dumped.has(key)) return NOT_DUMPED
+    if (selection.unneededRows?.has(oid)) return undefined
     if (lacksRows) return snapshot.isReplica && isUnlogged ? UNLOGGED_ON_STANDBY : NOT_DUMPED
     return kind === 'f' ? FOREIGN_ROWS : undefined
   }

@@ -52,6 +52,8 @@ export interface SourceRelation {
 
 /** The meaning of a table selection in one snapshot. */
 export interface ResolvedSelection {
+  /** The OIDs of the tables whose rows `limitRows` has left out. They are no omission. */
+  unneededRows?: ReadonlySet<number>
   relations: SourceRelation[]
   /** The exact names to pass to pg_dump. Empty for the whole database. */
   dump: DumpSelection
@@ -126,7 +128,8 @@ export function limitRows(selection: ResolvedSelection, rowsOf: readonly number[
   const others = relations.filter(
     (table) => table.kind === 'r' && table.extension === null && hasExactPattern(table) && !rowsOf.includes(table.oid),
   )
-  return { ...selection, dump: { ...dump, excludeRows: [...(dump.excludeRows ?? []), ...toPatterns(others)] } }
+  const excludeRows = [...(dump.excludeRows ?? []), ...toPatterns(others)]
+  return { ...selection, dump: { ...dump, excludeRows }, unneededRows: new Set(others.map(({ oid }) => oid)) }
 }
 
 /** Returns the patterns for pg_dump that select `tables` with their partitions and inheritance children. */

@@ -42,9 +42,9 @@ async function openDatabase(keepLast = 2) {
     backUp,
     first: await backUp(),
     marks: async () => listTableChanges(await repository.points()).map(({ table, kind }) => `${table} ${kind}`),
-    async repair(from: string, table: string, writes: Writes) {
+    async repair(from: string, table: string, writes: Writes, dataTime?: string) {
       vi.setSystemTime(Date.now() + 60_000)
-      await recordRepair(repository.services, source, { from, tables: [table] })
+      await recordRepair(repository.services, source, { from, dataTime, tables: [table] })
       return backUp(writes, { kind: 'post_restore' })
     },
   }
@@ -109,6 +109,16 @@ describe('an unusual update', () => {
     }
     await db.repair(db.first, 'public.orders', UPDATE)
     expect(await db.marks()).toEqual(['public.records updated'])
+  })
+
+  it('ends with a repair from the WAL, unless that state is from after the backup', async () => {
+    const db = await openDatabase()
+    const before = new Date().toISOString()
+    await db.backUp(UPDATE)
+    await db.repair('the state before transaction 9', 'public.records', UPDATE, new Date(Date.now() + 1).toISOString())
+    expect(await db.marks()).toEqual(['public.records updated'])
+    await db.repair('the state before transaction 7', 'public.records', UPDATE, before)
+    expect(await db.marks()).toEqual([])
   })
 
   it('ends when it is accepted, or expires', async () => {

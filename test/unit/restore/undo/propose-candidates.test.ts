@@ -24,6 +24,11 @@ function buildSearch(changes: Partial<UndoCandidate>[]): WalSearch {
   return { candidates, totals, minutes: [], from: at(0), to: at(60), bytes: 1, isComplete: true, limits: [] }
 }
 const propose = (search: WalSearch, scope = {}) => proposeCandidates(search, scope).map(({ xid }) => xid)
+const toFamily = (name: string, ancestors: string[] = [], descendants: string[] = []) => ({
+  name,
+  ancestors,
+  descendants,
+})
 const repeat = (change: Partial<UndoCandidate>) => Array.from({ length: 6 }, () => change)
 
 it.each<[string, Partial<UndoCandidate>[], number[]]>([
@@ -43,7 +48,7 @@ it.each<[string, Partial<UndoCandidate>[], number[]]>([
 
 it('proposes a reverted transaction again only for another column, and never the revert itself', () => {
   const repair = { at: at(1), xid: 2, tables: ['public.t'], undone: { xid: 1, columns: ['note'] } }
-  const search = markRepairs(buildSearch([{ updated: 100 }, { updated: 100 }]), [repair], ['t'])
+  const search = markRepairs(buildSearch([{ updated: 100 }, { updated: 100 }]), [repair], [toFamily('t')])
   expect([propose(search, { revert: ['NOTE'] }), propose(search, { revert: ['price'] })]).toEqual([[], [1]])
 })
 
@@ -52,4 +57,31 @@ it('leaves a much larger loss from before the WAL to the dumps', () => {
   const isBeyond = (before: number, minute: number) =>
     isLossBeyondSearch(search, search.candidates, { before, after: 0, from: { createdAt: at(minute) } } as TableDrop)
   expect([isBeyond(5000, -60), isBeyond(50, -60), isBeyond(5000, 0)]).toEqual([true, false, false])
+})
+
+const PARENT = toFamily('t', [], ['public.t1', 'public.t2'])
+const DROPPED_PARTITION = { table: 'public.t1', ddl: 'dropped', isPartition: true } as const
+
+it.each<[string, Partial<UndoCandidate>, string, typeof PARENT, boolean]>([
+  ['a dropped partition, after its own repair', DROPPED_PARTITION, 'public.t1', PARENT, true],
+  ['a dropped partition, after that of another', DROPPED_PARTITION, 'public.t2', PARENT, false],
+  ['a truncation, after the repair of a partition', { ddl: 'truncated' }, 'public.t2', PARENT, true],
+  ['a deletion, after the repair of one partition', { deleted: 50 }, 'public.t2', PARENT, false],
+  [
+    'a deletion in a partition, after the repair of its parent',
+    { deleted: 50 },
+    'public.t',
+    toFamily('t1', ['public.t']),
+    true,
+  ],
+])('knows whether it has undone %s', (_, change, repaired, family, isUndone) => {
+  const search = markRepairs(buildSearch([change]), [{ at: at(1), tables: [repaired], undone: { xid: 1 } }], [family])
+  expect(propose(search)).toEqual(isUndone ? [] : [1])
+})
+
+it('leaves an undone transaction out of the deletions by the minute', () => {
+  const minutes = [0, 1].map((minute) => ({ minute: at(minute), rows: 28, transactions: 1 + 27 * minute }))
+  const repair = { at: at(1), tables: ['public.t'], undone: { xid: 1 } }
+  const search = markRepairs({ ...buildSearch([{ deleted: 28 }]), minutes }, [repair], [toFamily('t')])
+  expect(search.minutes).toEqual(minutes.slice(1))
 })
