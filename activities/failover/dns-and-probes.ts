@@ -18,6 +18,7 @@ import { probeSite } from '../../src/failover/watch/probe.ts'
 import { inferPrimarySite } from '../backup/source-host.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { buildPlan, type PlanRequest } from './build-plan.ts'
+import { describeArchivedWal } from './describe-archived-wal.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import type { Services } from '../runtime/services.ts'
 import { createSiteActivities, getFailoverGroup, type SiteJob, type SiteRef } from './resolve-site.ts'
@@ -43,6 +44,9 @@ export function createFailoverActivities(services: Services) {
       const observations =
         request.mode === 'unplanned' ? await readGroupObservations(services.client).catch(() => undefined) : undefined
       const plan = await buildPlan(config, { ...request, observed: observations?.[request.group] }, signal)
+      const timeline = request.facts[plan.to]?.timeline
+      if (request.mode === 'unplanned' && plan.streamed && timeline !== undefined && !plan.lag.isConfirmed)
+        plan.lag.archived = await describeArchivedWal(services, plan, timeline)
       if (!request.isReadinessCheck) return plan
       const checks = await checkSiteLoss(
         { config, services, client: async () => services.client },

@@ -20,6 +20,7 @@ import {
   mayHaveReceived,
   prepareSwitchover,
 } from '../../src/failover/promote/drain.ts'
+import { catchUpFromArchive, findWalBeyond } from '../../src/failover/promote/archived-wal.ts'
 import { fenceSite } from '../../src/failover/fence/fence-site.ts'
 import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
 import { readLastPrimaryProbe } from '../../src/failover/outage-start.ts'
@@ -50,6 +51,7 @@ import {
   createWalCommands,
   getOtherSiteName,
   getStopTimeoutMs,
+  openGroupArchive,
   type SiteJob,
 } from './resolve-site.ts'
 import { readLastReplayedCommit } from '../../src/postgres/replication/last-replayed-commit.ts'
@@ -182,6 +184,13 @@ const HOST_STEPS = {
     }
   },
 
+  catchUpFromArchive: ({ services, group, site }: SiteJob) =>
+    catchUpFromArchive(site, openGroupArchive(services, group, site)),
+
+  /** Returns true if the archive has WAL of `timeline` beyond `lsn`. Throws if it cannot be listed within seconds. */
+  hasWalBeyond: async ({ services, group, site }: SiteJob, position: { timeline: number; lsn: string }) =>
+    (await findWalBeyond(openGroupArchive(services, group, site), position)).hasMore,
+
   /**
    * Waits until the standby has replayed the old primary's WAL. Without a target position, waits until no more WAL
    * arrives.
@@ -216,7 +225,7 @@ const HOST_STEPS = {
     { epoch, mustReach, attested, pendingFence }: PromotionOptions,
   ): Promise<PromoteSummary> {
     await finishInterruptedRestart(site, epoch)
-    const [canary, lastCommitAt] = await Promise.all([
+    const [canary, commitBefore] = await Promise.all([
       readCanary(site).catch(() => undefined),
       readLastReplayedCommit(siteConnectionString(site)),
       holdWalForReceivers(site),
@@ -236,14 +245,17 @@ const HOST_STEPS = {
       pendingFence,
       canary: site.database.canary,
     })
-    const { timeline, forkLsn, alreadyPromoted, isArchiveSkipped, seconds } = report
+    // The promotion replays the WAL from the archive, if the standby has not done so yet.
+    const commitAfter = site.streamSlots?.length ? await readLastReplayedCommit(siteConnectionString(site)) : undefined
+    const { timeline, previousTimeline, forkLsn, alreadyPromoted, isArchiveSkipped, seconds } = report
     return {
       timeline,
+      previousTimeline,
       forkLsn,
       alreadyPromoted,
       isArchiveSkipped,
       seconds,
-      lastCommitAt,
+      lastCommitAt: commitAfter ?? commitBefore,
       lastCanary: alreadyPromoted ? undefined : canary?.at,
     }
   },

@@ -38,10 +38,10 @@ import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
 import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import {
-  createArchiveGet,
   createLocalSiteActivities,
   createWalCommands,
   getStopTimeoutMs,
+  openGroupArchive,
   type SiteJob,
   type SiteServices,
   type SiteWalCommands,
@@ -121,7 +121,7 @@ const REBUILD_STEPS = {
     if ((await inspectSite(site)).role === 'standby') return { method: 'none', kept: await findOldDataDir(site) }
     const withRestoreCommand = createWalCommands(services.config, group, site)?.withRestoreCommand
     const request = await prepareRebuild(job, input)
-    await rewind({ ...request, withRestoreCommand, archiveGet: createArchiveGet(job, request.primary) })
+    await rewind({ ...request, withRestoreCommand, archive: openGroupArchive(services, group, request.primary) })
     return { method: 'rewind', kept: await findOldDataDir(site) }
   },
 

@@ -14,6 +14,8 @@ import {
   withRestoreCommand,
 } from '../../src/drivers/postgres-physical/pgbackrest/wal-transfer.ts'
 import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
+import { DEFAULT_SEGMENT_BYTES } from '../../src/core/wal/lsns.ts'
+import type { ArchiveReader } from '../../src/driver-kit/capabilities.ts'
 import { queryValue } from '../../src/postgres/connection/client.ts'
 import { giveToPostgres } from '../../src/postgres/instance/isolated-instance.ts'
 import { withControlFileDir } from '../../src/failover/control-data.ts'
@@ -214,22 +216,26 @@ export function createWalCommands(config: Config, group: FailoverGroupConfig, si
 }
 
 /**
- * Returns a function that fetches whole segments from the archive of the group's source, or undefined if the group has
- * no source. The archive is opened on first use.
+ * Returns the WAL archive of a group's source, which is opened on first use. Without a source, it is empty.
  *
- * @param primary - Identifies the cluster.
+ * @param running - A site that answers. It identifies the cluster.
  */
-export function createArchiveGet({ services, group }: SiteJob, primary: Site): ArchiveGet | undefined {
-  const { source } = group
-  if (source === undefined) return undefined
-  const open = async () => {
+export function openGroupArchive(
+  services: Pick<Services, 'repositoryDriver'>,
+  { source }: FailoverGroupConfig,
+  running: Site,
+): ArchiveReader {
+  let opened: Promise<ArchiveReader | undefined> | undefined
+  const connect = async () => {
+    if (source === undefined) return undefined
     const sql = 'select system_identifier::text from pg_control_system()'
-    const systemId = await withSite(primary, (client) => queryValue(client, sql))
-    return (await services.repositoryDriver(source)).pointInTime?.openSegments?.(systemId)
+    const systemId = await withSite(running, (client) => queryValue(client, sql))
+    return (await services.repositoryDriver(source)).pointInTime?.openArchive?.(systemId)
   }
-  let opened: ReturnType<typeof open> | undefined
-  return async (segment, into) => {
-    opened ??= open()
-    return (await opened)?.(segment, into) ?? false
+  const open = () => (opened ??= connect())
+  return {
+    list: async () => (await open())?.list() ?? { segmentBytes: DEFAULT_SEGMENT_BYTES, segments: [], histories: {} },
+    has: async (segment) => (await open())?.has(segment) ?? false,
+    fetch: async (segment, to) => (await open())?.fetch(segment, to) ?? false,
   }
 }

@@ -71,6 +71,8 @@ export interface FailoverPlan {
     replayedLsn?: string
     primaryLsn?: string
     text: string
+    /** In an unplanned failover, a sentence about the WAL that the standby can get from a streamed archive. */
+    archived?: string
   }
   /** In an unplanned failover, the start of the outage. Absent if it is unknown. */
   outage?: OutageStart
@@ -173,11 +175,22 @@ export interface DrainSummary {
   segments: number
   replayedLsn: string
   detail: string
+  /** Set if the standby has tried to catch up from a streamed archive. */
+  catchUp?: ArchiveCatchUp
+}
+/** The WAL that a standby has taken from a streamed archive. `problem` says why it may not have taken all. */
+export interface ArchiveCatchUp {
+  bytes: number
+  /** The end of the standby's WAL afterwards, if it is known. */
+  endLsn?: string
+  problem?: string
 }
 /** The result of the promotion. `forkLsn` is the position at which the new timeline begins. */
 export interface PromoteSummary {
   timeline: number
   forkLsn: string
+  /** The timeline that ends at `forkLsn`. */
+  previousTimeline?: number
   alreadyPromoted: boolean
   /** True if `restore_command` stalled, so that the standby was restarted and promoted without it. */
   isArchiveSkipped?: boolean

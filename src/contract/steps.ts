@@ -75,6 +75,7 @@ const STEP_TITLES = {
   unfence: 'Start the old primary again',
   awaitReplay: 'Replay the remaining WAL',
   drainArchive: 'Archive the last WAL of the old primary',
+  catchUpFromArchive: 'Fetch the WAL that only the archive has',
   archiveInherited: 'Archive the WAL that the standby received',
   promoteReplica: 'Promote the standby',
   updateDns: 'Update DNS',

@@ -2,6 +2,7 @@
  * Interfaces for the optional capabilities of a driver: snapshots, point-in-time recovery, external repositories and
  * import.
  */
+import type { WalArchiveListing } from '../core/wal/lsns.ts'
 import type { ArchiveExpiry, SnapshotExpiry, WalCatchUp } from '../contract/results.ts'
 import type { PointKind } from '../core/points/ids.ts'
 import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
@@ -112,11 +113,8 @@ export interface PointInTime<C> {
    * Throws if the server cannot be reached.
    */
   findServerProblems?(source: SourceContext<C>, request: ServerProbeRequest): Promise<ServerProblem[]>
-  /**
-   * Returns a function that copies a segment of the cluster `systemId` from the archive to the path `to`. That function
-   * resolves to false unless the archive has the whole segment. Needs no live server.
-   */
-  openSegments?(source: SourceContext<C>, systemId: string): (segment: string, to: string) => Promise<boolean>
+  /** Opens the archived WAL of the cluster `systemId`. Needs no live server. */
+  openArchive?(source: SourceContext<C>, systemId: string): ArchiveReader
   /** Opens the archived WAL that follows the base backup `manifest`. Its downloads go to the new directory `dir`. */
   openRecords?(
     source: SourceContext<C>,
@@ -143,6 +141,15 @@ export interface PointInTime<C> {
    * the reason.
    */
   pruneWal?(source: SourceContext<C>, retention: WalRetentionRequest): Promise<ArchiveExpiry>
+}
+
+/** The archived WAL of one cluster. The methods throw the errors of the repository. */
+export interface ArchiveReader {
+  list(): Promise<WalArchiveListing>
+  /** Returns true if the archive has the whole segment. */
+  has(segment: string): Promise<boolean>
+  /** Copies a segment to the path `to`, and pads an incomplete one with zeros. Returns false if it is missing. */
+  fetch(segment: string, to: string): Promise<boolean>
 }
 
 /** Unbroken WAL of one timeline and its ancestors. `first` and `last` are the numbers of its segments. */

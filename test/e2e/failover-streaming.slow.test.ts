@@ -1,5 +1,5 @@
 /** Tests a failover group whose source streams its WAL. The tests build on each other. */
-import { readFile, writeFile } from 'node:fs/promises'
+import { readFile, rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, onTestFinished, test, vi } from 'vitest'
 import type { AdjustableConfig } from '../../scripts/quickstart/config-text.ts'
@@ -8,6 +8,8 @@ import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/
 import { approveAs, killServer } from '../../scripts/quickstart/steps-failover.ts'
 import type { PairSite } from '../../scripts/toolbox/pair.ts'
 import type { FailoverPlan, FailoverReport, StandbyReport } from '../../src/contract/failover.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
+import { queryRows } from '../../src/postgres/connection/client.ts'
 import type { RecoveryWindows } from '../../src/core/wal/pitr-plan.ts'
 import type { RepositoryConfig } from '../../src/repository/config.ts'
 import { openStore } from '../../src/repository/stores/open.ts'
@@ -40,9 +42,11 @@ const cli = (...args: string[]) => ['--config', stack.configFile, ...args]
 const hasSlot = async (site: PairSite) =>
   (await site.query(`select from pg_replication_slots where slot_name = '${slot}'`)).length > 0
 
-async function startFailover(input: object) {
+/** Starts a failover, and approves it once its state matches `preview`. */
+async function startFailover(input: object, preview = /./) {
   const args = [{ group: 'shop', reason: 'test', requestedBy: 'ana', ...input }]
   const handle = await stack.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: 'failover', args })
+  await expect.poll(async () => (await holdfast(cli('run', 'show', 'failover'))).stdout, POLL).toMatch(preview)
   await approveAs(handle, 'bo', 'the plan is correct')
   return handle
 }
@@ -153,4 +157,52 @@ test('the old primary is cloned if the archive lacks that WAL too', { timeout: 6
     method: 'reclone',
     methodReason: expect.stringContaining(`no archive has ${protection?.segment}`),
   })
+})
+
+const listIds = (site: Pick<PairSite, 'query'>) => site.query('select id from writes order by id')
+
+/** Stops the WAL receiver of the standby, commits rows in two segments, and crashes the primary once they are stored. */
+async function crashWithLaggingStandby(primary: PairSite, standby: PairSite) {
+  await standby.query(`alter system set primary_conninfo = 'host=127.0.0.9 port=1'`)
+  await standby.query('select pg_reload_conf()')
+  await expect.poll(() => standby.query('select from pg_stat_wal_receiver'), POLL).toEqual([])
+  for (const sql of ['', 'select pg_switch_wal()', ''])
+    await primary.query(`insert into writes select max(id) + 1 from writes; ${sql}`)
+  const [row] = await primary.query('select pg_current_wal_flush_lsn() as lsn')
+  const isStored = `select from pg_stat_replication where write_lsn >= '${row?.['lsn']}'`
+  await expect.poll(() => primary.query(isStored), POLL).toHaveLength(1)
+  const ids = await listIds(primary)
+  await killServer(primary)
+  return ids
+}
+
+test('a standby that was cut off gets the missing commits from the archive', { timeout: 600_000 }, async () => {
+  const { primary: east, standby: west } = stack.pair
+  const ids = await crashWithLaggingStandby(west, east)
+  const handle = await startFailover(
+    { mode: 'unplanned', acceptLoss: true },
+    /would lose the writes after .* first fetches/,
+  )
+  const { drain, guaranteesLost } = await awaitUnattendedResult<FailoverReport>(handle)
+  expect([await listIds(east), drain.catchUp?.problem, guaranteesLost]).toEqual([ids, undefined, []])
+  expect(await rebuildStandby(east, west)).toMatchObject({ method: 'rewind' })
+})
+
+test('a failover goes on if the archive cannot be read, and says how to recover its commits', {
+  timeout: 600_000,
+}, async () => {
+  const { primary: east, standby: west } = stack.pair
+  const ids = await crashWithLaggingStandby(east, west)
+  const { identityFile = '' } = stack.config.encryption
+  await rename(identityFile, `${identityFile}.away`)
+  const handle = await startFailover({ mode: 'unplanned', acceptLoss: true })
+  await expect.poll(() => west.query('select pg_is_in_recovery() as standby'), POLL).toEqual([{ standby: false }])
+  await rename(`${identityFile}.away`, identityFile)
+  const { guaranteesLost } = await awaitUnattendedResult<FailoverReport>(handle)
+  expect(await listIds(west)).toEqual(ids.slice(0, -3))
+
+  const command = /the archive has later WAL than west.*: holdfast (restore .*)/.exec(guaranteesLost.join('\n'))?.[1]
+  const { connection = '', instance } = await answer<RestoreReport>(cli(...(command?.split(' ') ?? [])))
+  onTestFinished(() => answer(cli('instance', 'discard', 'shop', instance)))
+  expect(await queryRows(connection, 'select id from public.writes order by id')).toEqual(ids)
 })

@@ -1,7 +1,8 @@
 /** Transfers the last WAL of the fenced primary to the standby and the archive, and reports any data loss. */
 import { isCancellation } from '@temporalio/workflow'
-import { plural } from '../../src/core/format.ts'
+import { formatBytes, plural } from '../../src/core/format.ts'
 import type {
+  ArchiveCatchUp,
   DrainSummary,
   FailoverPlan,
   FenceSummary,
@@ -9,6 +10,7 @@ import type {
   SwitchReport,
 } from '../../src/contract/failover.ts'
 import { siteWorker, WHILE_REPLAYING } from '../lib/activity-options.ts'
+import { tolerate } from '../lib/failure.ts'
 import { getPromotionRetryOptions } from './fence-or-attest.ts'
 import { type RejoinOutcome, runOnOldHost } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
@@ -67,6 +69,7 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
         ({ detail }) => detail,
       )
     : undefined
+  const catchUp = plan.streamed && (await catchUpFromArchive(job))
   const mustPass = fence.clean ? fence.lsn : pushed?.lastRecord
   const loss = 'the last writes of the old primary are missing on the new primary'
   // If the last WAL was not archived, the standby can only replay the WAL that it has received.
@@ -89,7 +92,42 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
     segments: pushed?.segments ?? 0,
     replayedLsn: replay?.replayedLsn ?? '',
     detail: pushed?.detail ?? 'the old primary cannot be read',
+    catchUp,
   }
+}
+
+/** The activities limit their own waits. No failure of the repository may delay a failover any further. */
+const archiveWorker = (host: string) =>
+  siteWorker(host, { scheduleToStartTimeout: '6s', startToCloseTimeout: '45s', retry: { maximumAttempts: 1 } })
+
+/** Gives the standby the WAL that only the streamed archive has. Never parks the run. */
+function catchUpFromArchive({ run, plan: { group, to, toHost } }: SwitchJob): Promise<ArchiveCatchUp> {
+  const describe = ({ bytes, problem }: ArchiveCatchUp) =>
+    [bytes > 0 || problem ? `${formatBytes(bytes)} fetched` : `${to} has all archived WAL`, problem ?? []]
+      .flat()
+      .join('; ')
+  return run
+    .step('catchUpFromArchive', () => archiveWorker(toHost).catchUpFromArchive({ group, site: to }, to), { describe })
+    .catch(tolerate(({ reason }) => ({ bytes: 0, problem: reason })))
+}
+
+/** Degrades the run if the archive has WAL that the new primary lacks, or may have, and says how to recover it. */
+export async function reportLeftWal(
+  { steps, plan: { group, to, toHost, source } }: SwitchJob,
+  { catchUp }: DrainSummary,
+  { previousTimeline: timeline, forkLsn }: PromoteSummary,
+): Promise<void> {
+  if (!catchUp || timeline === undefined) return
+  // The receiver may have stored its last piece after the catch-up.
+  const position = { timeline, lsn: catchUp.endLsn ?? forkLsn }
+  const finding = await archiveWorker(toHost)
+    .hasWalBeyond({ group, site: to, ...position }, to)
+    .then(
+      (hasMore) => hasMore && `the archive has later WAL than ${to}${catchUp.problem ? ` (${catchUp.problem})` : ''}`,
+    )
+    .catch(tolerate(({ reason }) => `the archive may have later WAL than ${to}, but cannot be read (${reason})`))
+  const command = `holdfast restore ${source} --target end-of-log --target timeline=${timeline}`
+  if (finding) steps.waive('catchUpFromArchive', `${finding}. To get its commits in a new instance: ${command}`)
 }
 
 /**

@@ -220,7 +220,11 @@ function describeSwitch({ mode, acceptLoss }: SwitchRequest, plan: FailoverPlan)
   const warning = `${from} is unreachable, which does not mean that it is down: it may still accept writes, and they would be lost. If its fence can only be attested, the loss is unknown.`
   return {
     action: `${mode === 'planned' ? 'Planned' : 'Unplanned'} switch of ${group} from ${from} to ${to}`,
-    loss: [describePossibleLoss(mode, plan), ...(plan.fromReachable ? [] : [warning])],
+    loss: [
+      describePossibleLoss(mode, plan),
+      ...(lag.archived ? [lag.archived] : []),
+      ...(plan.fromReachable ? [] : [warning]),
+    ],
     notes: acceptLoss ? ['The requester has accepted a loss of any size.'] : [],
     details: text.filter((line) => line !== lag.text),
   }

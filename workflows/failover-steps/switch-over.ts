@@ -13,6 +13,7 @@ import {
   awaitStreamedWal,
   describeDataLoss,
   drainWal,
+  reportLeftWal,
 } from './drain-and-data-loss.ts'
 import {
   describeAbandonedSwitch,
@@ -172,6 +173,7 @@ async function completeSwitchOver(
   const recoveryTime = clock.measure(testWrite !== undefined)
   await recordPromotionOnNodes(plan)
   const drain = streamed ? await archiveRemainingWal(job, streamed, rejoined) : await archiveInheritedWal(job, drained)
+  await reportLeftWal(job, drain, promote)
   if (mode === 'planned') rejoined ??= await beginRejoin(job)()
   if (rejoined?.isStreaming) await recordEvidence(plan, from, plan.fromHost)
   if (rejoined?.isStreaming) await joinOtherNodes(job, { site: from, primary: to }, plan.fromHost)

@@ -103,9 +103,9 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         return planReplayRange(await engine.openArchive(source, systemId).archive(systemId), from, to)
       },
       findServerProblems,
-      openSegments(source, systemId) {
+      openArchive(source, systemId) {
         const archive = engine.openArchive(source, systemId)
-        return async (segment, to) => (await archive.hasWal(segment)) && archive.archiveGet(segment, to)
+        return { list: () => archive.archive(), has: archive.hasWal, fetch: archive.archiveGet }
       },
       openRecords: (source, request) => openRecords(engine, { ...request, ...source }),
       replayCommit: (source, request) => replayCommit(engine, { ...request, ...source }),

@@ -7,9 +7,10 @@ import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { parseHistory, parseLsn, segmentEnd, segmentNameInHistory, segmentNumberAt } from '../../core/wal/lsns.ts'
+import type { ArchiveReader } from '../../driver-kit/capabilities.ts'
 import { type Client, queryColumn, queryValue } from '../../postgres/connection/client.ts'
 import { giveToPostgres } from '../../postgres/instance/isolated-instance.ts'
-import { type ArchiveGet, historyFileName, holdsSegment } from '../../postgres/replication/wal-files.ts'
+import { historyFileName, holdsSegment } from '../../postgres/replication/wal-files.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { readFreeBytes } from '../../util/filesystem/free-space.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
@@ -22,10 +23,9 @@ const CONCURRENT_DOWNLOADS = 4
 /**
  * Fetches the segments that neither the rewound data directory `dir` nor the primary has. The group's slot must exist.
  *
- * @param archiveGet - Fetches a whole segment, if the group has an archive.
  * @throws REWIND_FAILED if such a segment cannot be fetched, or they do not fit. The site must then be cloned.
  */
-export async function provideRecycledWal(request: RebuildRequest, dir: string, archiveGet?: ArchiveGet): Promise<void> {
+export async function provideRecycledWal(request: RebuildRequest, dir: string, archive?: ArchiveReader): Promise<void> {
   const { site, primary } = request
   const walDir = join(dir, 'pg_wal')
   const { missing, segmentBytes } = await listRecycledSegments(request, dir)
@@ -41,10 +41,12 @@ export async function provideRecycledWal(request: RebuildRequest, dir: string, a
   const bytes = missing.length * segmentBytes
   if (bytes > (await readFreeBytes(walDir)) / 2) throw refuse(`those ${formatBytes(bytes)} would fill its disk`)
 
+  const fetchWhole = async (segment: string) =>
+    (await archive?.has(segment)) && archive?.fetch(segment, join(walDir, segment))
   if (missing.length > 0) request.onProgress?.('fetching WAL from the archive')
   await forEachConcurrently(missing, CONCURRENT_DOWNLOADS, async (segment) => {
     site.signal?.throwIfAborted()
-    const isFound = await archiveGet?.(segment, join(walDir, segment)).catch((error: unknown) => {
+    const isFound = await fetchWhole(segment).catch((error: unknown) => {
       site.signal?.throwIfAborted()
       throw refuse(`the archive cannot be read: ${messageOf(error)}`)
     })

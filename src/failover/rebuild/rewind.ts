@@ -20,15 +20,15 @@ import { copyDataDirectory, type DivergencePoint, ensureOldDataCopy, removeFolde
 import { giveTreeToPostgres } from '../../postgres/instance/isolated-instance.ts'
 import { formatSettings } from '../../postgres/server/server-settings.ts'
 import { makeStartableAsPrimary, markRebuildBegun, type RebuildPaths } from './progress-file.ts'
-import type { ArchiveGet } from '../../postgres/replication/wal-files.ts'
+import type { ArchiveReader } from '../../driver-kit/capabilities.ts'
 import { provideRecycledWal } from './recycled-wal.ts'
 import { ensurePlaceholderDir, type RebuildRequest, type RebuildResult, runRebuild } from './shared-steps.ts'
 
 export interface RewindRequest extends RebuildRequest {
   /** Provides the command that fetches WAL that the site has recycled. Defaults to the site's own `restore_command`. */
   withRestoreCommand?(use: (restoreCommand: string, signal?: AbortSignal) => Promise<unknown>): Promise<unknown>
-  /** Fetches the WAL that the primary has recycled, for a site without a `restore_command`. */
-  archiveGet?: ArchiveGet
+  /** Has the WAL that the primary has recycled, for a site without a `restore_command`. */
+  archive?: ArchiveReader
 }
 
 /**
@@ -101,7 +101,7 @@ async function runRewind(
   )
   const { stdout, stderr } = await runUnderEpoch(site, epoch, command, { waitMs: 30_000 }).catch(throwAsRewindFailure)
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(site, fork, target)
-  if (!restores) await provideRecycledWal(request, target, request.archiveGet)
+  if (!restores) await provideRecycledWal(request, target, request.archive)
 }
 
 /**
