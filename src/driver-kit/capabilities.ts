@@ -160,10 +160,11 @@ export interface WalRecordReader {
   nameOf(segment: number): string
   /**
    * Passes the lines of pg_waldump for the records that start in these segments, in order. Lines of other resource
-   * managers may be among them. Returns false if a segment is missing, and throws INTEGRITY if it is unreadable.
+   * managers may be among them. Returns false if a segment is missing, and throws INTEGRITY if it is unreadable. The
+   * earlier segments `next` are downloaded meanwhile.
    */
   readRecords(
-    segments: { first: number; last: number },
+    segments: { first: number; last: number; next?: { first: number; last: number } },
     managers: readonly string[],
     onLines: (lines: string[]) => Promise<void> | void,
   ): Promise<boolean>

@@ -66,7 +66,7 @@ export async function openSegmentReader(search: ArchivedWal): Promise<WalRecordR
   }
 
   const readRecords: WalRecordReader['readRecords'] = async ({ first, last }, managers, onLines) => {
-    const numbers = Array.from({ length: last - first + 1 }, (_, index) => first + index)
+    const numbers = listNumbers({ first, last })
     await forEachConcurrently(numbers, CONCURRENT_DOWNLOADS, download)
     if (!numbers.every((number) => kept.includes(number))) return false
     const bytes = numbers.length * segmentBytes
@@ -101,7 +101,9 @@ export async function openSegmentReader(search: ArchivedWal): Promise<WalRecordR
     return true
   }
 
-  async function limitKeptSegments(): Promise<void> {
+  /** Keeps the segments around the last range, which the next call needs. */
+  async function limitKeptSegments(around: number): Promise<void> {
+    kept.sort((a, b) => Math.abs(b - around) - Math.abs(a - around))
     while (kept.length > Math.max(2, MAX_KEPT_BYTES / segmentBytes)) await rm(pathOf(kept.shift() as number))
   }
   return {
@@ -109,9 +111,17 @@ export async function openSegmentReader(search: ArchivedWal): Promise<WalRecordR
     nameOf,
     first: stored?.first.number ?? backupEnd,
     last: stored?.last.number ?? backupEnd,
-    readRecords: (...args) => readRecords(...args).finally(limitKeptSegments),
+    async readRecords(range, managers, onLines) {
+      // The call for that range repeats a failed download, and reports it.
+      const ahead = forEachConcurrently(range.next ? listNumbers(range.next) : [], CONCURRENT_DOWNLOADS, download)
+      const settled = ahead.catch(() => {})
+      return readRecords(range, managers, onLines).finally(() => settled.then(() => limitKeptSegments(range.first)))
+    },
   }
 }
+
+const listNumbers = ({ first, last }: { first: number; last: number }): number[] =>
+  Array.from({ length: last - first + 1 }, (_, index) => first + index)
 
 /**
  * Returns how many bytes of a record from an earlier segment remain at the start of a segment (`xlp_rem_len` of its

@@ -64,13 +64,16 @@ export async function findCandidates(query: CandidateQuery): Promise<FoundCandid
     return deleted + updated >= LARGE_TRANSACTION_ROWS
   }
   const range = { from: end, to: end, bytes: 0, isComplete: false, limits: [] as string[] }
+  const startSegment = segmentNumberAt(parseLsn(start.lsn), reader.segmentBytes)
   const totalBytes = Math.min(maxBytes, (reader.last - reader.first + 1) * reader.segmentBytes)
 
-  for (const segments of splitIntoRanges(reader)) {
+  const ranges = [...splitIntoRanges(reader)]
+  for (const [index, segments] of ranges.entries()) {
     query.onProgress({ phase: 'search the WAL', bytes: range.bytes, totalBytes })
     transactions.startRange(segments.first)
     try {
-      await readRange(reader, segments, MANAGERS, (lines) => transactions.addLines(lines))
+      const next = segments.first > startSegment ? ranges[index + 1] : undefined
+      await readRange(reader, { ...segments, next }, MANAGERS, (lines) => transactions.addLines(lines))
     } catch (error) {
       if (!hasErrorCode(error, 'INTEGRITY', 'SIGNATURE_INVALID', 'NOT_FOUND') || range.bytes === 0) throw error
       range.limits.push(`The search ended early: ${error.message}`)
@@ -79,7 +82,7 @@ export async function findCandidates(query: CandidateQuery): Promise<FoundCandid
     transactions.endRange()
 
     range.bytes += (segments.last - segments.first + 1) * reader.segmentBytes
-    range.isComplete = segments.first <= segmentNumberAt(parseLsn(start.lsn), reader.segmentBytes)
+    range.isComplete = segments.first <= startSegment
     range.from = range.isComplete ? start.time : (transactions.oldestCommit ?? end)
     const { search, named } = tally.summarize(range)
     if (named || range.bytes >= maxBytes) break
