@@ -30,7 +30,7 @@ export interface ArchivedWal extends DriverContext {
   /** Copies a segment to the path `to`. Returns false if the archive lacks the segment. */
   fetch(wal: string, to: string): Promise<boolean>
   /**
-   * The directory for downloaded segments. The most recent downloads remain there, so that replay does not download
+   * The directory for downloaded segments. Those around the last read remain there, so that replay does not download
    * them again.
    */
   walDir: string
