@@ -9,8 +9,8 @@ import { readLastReplayedCommit } from '../../src/postgres/replication/last-repl
 import { getFailoverGroup, openGroupArchive, resolveNode, type SiteServices } from './resolve-site.ts'
 
 /**
- * Says how much of the loss of an unplanned plan the standby can make up from a streamed archive. Takes at most five
- * seconds, and never throws.
+ * Says how much of the loss of an unplanned plan the standby can make up from a streamed archive. Waits at most five
+ * seconds for the repository, and never throws.
  */
 export async function describeArchivedWal(
   services: SiteServices,

@@ -86,7 +86,7 @@ export function createCopyBackActivities(services: Services) {
         const warnings = await recordRepair(services, source, {
           from: recoveryPoint,
           tables: repaired,
-          dataTime: scope.dataTime,
+          dataTime: scope.dataTime && new Date(scope.dataTime).toISOString(),
           // A later search of the WAL must propose neither transaction.
           xid: walSource === undefined ? undefined : await readReceiptXid(receipt),
           undone: undo && where === undefined ? { xid: undo.xid, columns: revert?.columns } : undefined,

@@ -103,9 +103,7 @@ const archiveWorker = (host: string) =>
 /** Gives the standby the WAL that only the streamed archive has. Never parks the run. */
 function catchUpFromArchive({ run, plan: { group, to, toHost } }: SwitchJob): Promise<ArchiveCatchUp> {
   const describe = ({ bytes, problem }: ArchiveCatchUp) =>
-    [bytes > 0 || problem ? `${formatBytes(bytes)} fetched` : `${to} has all archived WAL`, problem ?? []]
-      .flat()
-      .join('; ')
+    `${formatBytes(bytes)} fetched${problem ? `; ${problem}` : ''}`
   return run
     .step('catchUpFromArchive', () => archiveWorker(toHost).catchUpFromArchive({ group, site: to }, to), { describe })
     .catch(tolerate(({ reason }) => ({ bytes: 0, problem: reason })))

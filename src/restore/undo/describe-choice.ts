@@ -50,14 +50,11 @@ function describeLoop({ revert }: MistakeQuery, { search, proposed }: MistakeSea
   const known = search.candidates.filter((candidate) => candidate.undoneBy || proposed.includes(candidate))
   const rest = known.reduce((sum, { deleted }) => sum - deleted, search.totals.deleted)
   if (revert || rest <= rows) return []
+  // The minutes lack the undone transactions already.
+  const open = proposed.filter(({ undoneBy }) => !undoneBy)
   return [
     `Transactions that do not stand out deleted ${formatRowCount(rest)} in all. If they were the mistake, add --time with their first minute:`,
-    ...describeMinutes(
-      omitFromMinutes(
-        search,
-        proposed.filter(({ undoneBy }) => !undoneBy),
-      ),
-    ),
+    ...describeMinutes(omitFromMinutes(search, open)),
   ]
 }
 
