@@ -117,6 +117,7 @@ export const CONDA = 'conda-forge'
  * Valkey server, and rclone.
  */
 const OPTIONAL_RELEASES = {
+  'postgres-14': [CONDA, 'postgresql=14', 'bin/postgres'],
   // The newest minor release from the security updates, which the system may not have yet.
   'postgres-15-security': ['bookworm-security', 'postgresql-15', 'usr/lib/postgresql/15/bin/postgres'],
   'postgres-17': ['trixie', 'postgresql-17', 'usr/lib/postgresql/17/bin/postgres'],
@@ -175,7 +176,6 @@ const CEPH_GATEWAYS = Object.entries({ 'ceph-18': 'trixie', 'ceph-20': 'forky' }
 
 /** PostgreSQL versions that only the compatibility test (`npm run matrix`) needs. */
 const MATRIX_RELEASES = {
-  'postgres-14': [CONDA, 'postgresql=14', 'bin/postgres'],
   'postgres-16': [CONDA, 'postgresql=16', 'bin/postgres'],
   'postgres-19': ['experimental', 'postgresql-19', 'usr/lib/postgresql/19/bin/postgres'],
 } as const

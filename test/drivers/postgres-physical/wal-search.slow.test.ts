@@ -2,6 +2,7 @@
 import { copyFile, readdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
 import { describeChange } from '../../../src/contract/undo.ts'
 import { createSilentContext } from '../../../src/core/progress.ts'
@@ -11,7 +12,10 @@ import { queryValue, withClient } from '../../../src/postgres/connection/client.
 import { findCandidates } from '../../../src/restore/undo/find-candidates.ts'
 import { readLiveCatalog, SearchedTables } from '../../../src/restore/undo/searched-tables.ts'
 
-describe.each([14, 18, 19] as const)('the search of the WAL of PostgreSQL %i', { timeout: 120_000 }, (version) => {
+// Only `npm run matrix` and `npm run toolbox -- postgres-19` install that version.
+const VERSIONS = [...([14, 18] as const), ...(lookUpProgram('postgres-19') ? ([19] as const) : [])]
+
+describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120_000 }, (version) => {
   let cluster: Cluster
   let start: string
   let segments: string[]
