@@ -1,20 +1,24 @@
 /** The activities that find a mistake in the WAL, and restore the state before it. The work is in src/restore/undo. */
 import { hash, randomBytes } from 'node:crypto'
 import { basename, join } from 'node:path'
+import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
 import type { RestoreInput } from '../../src/contract/restore-request.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import {
   describeCandidate,
   describeSearchRange,
+  formatCommitTime,
   formatUndoCommand,
   type UndoCandidate,
 } from '../../src/contract/undo.ts'
 import { TEMPORARY_REPOSITORY } from '../../src/contract/wal-recovery.ts'
 import { errors, hasErrorCode } from '../../src/core/errors.ts'
+import { matchTables } from '../../src/core/points/table-history.ts'
 import { formatTableHistoryCommand } from '../../src/core/shell.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { createMarkedDir, removeMarkedDir } from '../../src/driver-kit/scratch-dir.ts'
 import { readHistory } from '../../src/monitoring/status/read-history.ts'
+import { findUnknownTable, listStoredPoints, unknownTableError } from '../../src/repository/catalog/unknown-tables.ts'
 import { chooseDefaultRoute } from '../../src/restore/history/choose-route.ts'
 import { type CommitStates, captureStates } from '../../src/restore/undo/capture-states.ts'
 import { describeChoice, describeFallback } from '../../src/restore/undo/describe-choice.ts'
@@ -58,6 +62,7 @@ export function createUndoActivities(services: Services) {
      * Searches the WAL, and restores the state before the first proposed transaction that has something to undo.
      *
      * @throws NOT_FOUND if the named transaction is not in the searched WAL, or the tables did not exist before it.
+     *   Also if neither the WAL, a dump nor the live database has a table.
      */
     undoTransaction: withContext(async (request: UndoRequest, context): Promise<UndoOutcome> => {
       const { source, repository, undo } = request
@@ -73,7 +78,9 @@ export function createUndoActivities(services: Services) {
         const isBehind = !services.config.asOf && Date.parse(completeAt) < Date.parse(moment.time)
         const warning = `The commits after ${completeAt} were not searched, because their WAL is not stored yet`
         const warnings = toWarnings('wal-missing', isBehind && undo === undefined ? warning : undefined)
-        return { ...(await tryCandidates(services, context, request, found)), warnings }
+        const outcome = await tryCandidates(services, context, request, found)
+        if (!outcome.report) await requireKnownTables(services, context, request, found)
+        return { ...outcome, warnings }
       })
     }),
 
@@ -126,6 +133,28 @@ async function tryCandidates(
     if (report) await driver.destroy({ dir: instanceDir(services, request.source, report.instance) })
   }
   return { notes: describeFallback(request, found) }
+}
+
+/** Refuses a misspelled table before a dump is restored in vain. */
+async function requireKnownTables(
+  services: Services,
+  { signal }: AttemptContext,
+  { source, repository, tables }: UndoRequest,
+  { liveTables, search }: MistakeSearch,
+): Promise<void> {
+  const live = Object.keys(liveTables)
+  const missing = tables.filter((table) => matchTables(table, live).length === 0)
+  if (missing.length === 0) return
+
+  const repositories = selectRepositories(getSourceConfig(services.config, source), source, repository)
+  const points = await listStoredPoints(services, repositories, source)
+  const unknown = points?.length ? await findUnknownTable(points, missing, signal) : undefined
+  if (unknown)
+    throw unknownTableError(
+      unknown,
+      `Neither a dump of ${source} nor its WAL since ${formatCommitTime(search.from)} has a`,
+      'correct the name, or add --time with a moment at which the table existed',
+    )
 }
 
 const hasChangesToUndo = ({ tables = [], undo }: RestoreReport, candidate: UndoCandidate): boolean =>

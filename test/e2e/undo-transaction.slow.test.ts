@@ -108,6 +108,15 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     expect(await repair('newcomer')).toContain('created public.newcomer with 100 rows')
   })
 
+  it('searches for a new table whose name resembles a dumped one, and refuses a typo only then', async () => {
+    await sql(create('clicks_2'), create('clicks_3'), 'delete from clicks_2 where id <= 40', 'drop table clicks_3')
+    expect(await repair('clicks_2')).toContain('inserted 40 missing rows')
+    expect(await repair('clicks_3')).toContain('created public.clicks_3 with 100 rows')
+
+    const { code, stderr } = await site.cli('restore', 'orders', '--table', 'contcts')
+    expect([code, stderr]).toEqual([1, expect.stringMatching(/nor its WAL since .* "contcts".*mean "contacts"/s)])
+  })
+
   it('puts the values of a dropped column into a side table', async () => {
     await sql(fill('wide', 101, 120), 'alter table wide drop note', 'alter table wide add note text')
     // The run is degraded, because the live table still lacks the values.

@@ -54,8 +54,9 @@ export async function undoTransaction({ run, request, walSource, objectives, hos
   const lock = { operation: 'restore', wait: true, description: `repair of ${source}` } as const
   const outcome = await withLocks(run, { ...lock, resources: [`points/${walSource}`] }, restore).catch(
     (error: unknown) => {
-      const { code, reason } = rootFailure(error)
-      if (undo !== undefined || isCancellation(error) || code === 'PREEMPTED' || code === 'INPUT_INVALID') throw error
+      const { code, reason, details } = rootFailure(error)
+      const isRefused = code === 'INPUT_INVALID' || details['isUnknownName']
+      if (undo !== undefined || isCancellation(error) || code === 'PREEMPTED' || isRefused) throw error
       run.warn(
         'wal-missing',
         `Cannot find the mistake in the WAL of ${walSource}: ${reason}. The dumps are used, which lack the later writes`,

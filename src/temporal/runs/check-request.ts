@@ -3,7 +3,6 @@
  * record. The command line, the API, the web UI and MCP all use it. The run checks everything again, so a check that
  * cannot be made here is skipped.
  */
-import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import {
   classifyDrillSubject,
   getConfigEntry,
@@ -16,14 +15,11 @@ import { type Config, isDump, type SourceConfig } from '../../config/schema.ts'
 import type { ParsedInput, WorkflowType } from '../../contract/inputs.ts'
 import { type RestoreInput, selectsBaseBackup, toDriverOptions } from '../../contract/restore-request.ts'
 import { errors } from '../../core/errors.ts'
-import type { PointSummary } from '../../core/records/schemas.ts'
-import { choosePoint, newestFirst, isPointAlias } from '../../core/points/selection-rules.ts'
-import { formatTableHistoryCommand, quoteShellArg } from '../../core/shell.ts'
-import { didYouMean, suggestName } from '../../core/spelling.ts'
-import { countTableRows, matchTables } from '../../core/points/table-history.ts'
+import { choosePoint, isPointAlias } from '../../core/points/selection-rules.ts'
 import { loadDriver, getTraits } from '../../drivers/registry.ts'
 import { refuseUnsupportedOptions, requireRevertSupport } from '../../drivers/source.ts'
-import type { Catalog, CatalogProvider } from '../../repository/catalog/catalog.ts'
+import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
+import { findUnknownTable, listStoredPoints, unknownTableError } from '../../repository/catalog/unknown-tables.ts'
 import {
   addRetiredSource,
   findRetiredSource,
@@ -88,40 +84,26 @@ export async function checkRunRequest(
   // The repositories may have had other recovery points at the time of `asOf`.
   const { recoveryPoint = 'latest' } = request
   const id = isPointAlias(recoveryPoint) ? undefined : recoveryPoint
-  const tables = type === 'restore' && isDump(settings) ? request.tables : undefined
+  // The WAL may have a table that is newer than every dump. The run checks the names after it has searched there.
+  const searchesWal = id === undefined && getTraits(settings).walSource !== undefined
+  const tables = type === 'restore' && isDump(settings) && !searchesWal ? request.tables : undefined
   if (request.asOf || request.undo || (id === undefined && !tables)) return
-  const points = await ifQuick(listPoints(services, repositories, source))
+  const points = await ifQuick(listStoredPoints(services, repositories, source))
   if (!points?.length) return
   if (id !== undefined) choosePoint(points, source, id)
 
   // Without a recovery point, a table restore can choose an older one that still has the table.
   const candidates = points.filter((point) => point.id === (id ?? point.id))
   const unknown = tables && (await ifQuick(findUnknownTable(candidates, tables, timeLimit)))
-
-  // The WAL may have a table that is newer than every dump.
-  const isLikelyTypo =
-    unknown && (unknown.quoted ?? didYouMean(stripSchema(unknown.table), unknown.known.map(stripSchema)))
-  const searchesWal = id === undefined && getTraits(settings).walSource !== undefined
-  if (unknown && (!searchesWal || isLikelyTypo))
-    throw errors.notFound(
-      `${id ? `The recovery point ${id} has no` : `No recovery point of ${source} has a`} table "${unknown.table}"`,
-      {
-        object: unknown.table,
-        next: unknown.quoted
-          ? `write capitals in double quotes: --table ${quoteShellArg(unknown.quoted)}`
-          : suggestName(
-              unknown.table,
-              unknown.known,
-              searchesWal
-                ? `add --undo with a transaction from: ${formatTableHistoryCommand(source, unknown.table)}`
-                : `correct the name${id ? ', or choose another recovery point' : ''}`,
-            ),
-        details: { isUnknownName: true },
-      },
-    )
+  if (unknown)
+    throw id
+      ? unknownTableError(
+          unknown,
+          `The recovery point ${id} has no`,
+          'correct the name, or choose another recovery point',
+        )
+      : unknownTableError(unknown, `No recovery point of ${source} has a`, 'correct the name')
 }
-
-const stripSchema = (name: string): string => name.slice(name.indexOf('.') + 1)
 
 const needsLiveSource = ({ inPlace, tables }: RunRequest): boolean => inPlace || tables !== undefined
 
@@ -170,56 +152,4 @@ async function requireFittingOptions(
   const lastCommit = getTraits(config).walSource !== undefined && { endOfLog: undefined }
   const options = selectsBaseBackup(request) ? {} : { ...toDriverOptions(request), time: undefined, ...lastCommit }
   refuseUnsupportedOptions({ source, config }, driver, options, server !== undefined || inPlace)
-}
-
-type StoredPoint = PointSummary & { catalog: Catalog }
-
-/**
- * Lists the recovery points, newest first. Returns undefined if a record is untrusted, because the run explains that
- * better.
- */
-async function listPoints({ catalog: open }: CatalogProvider, repositories: readonly string[], source: string) {
-  const listings = await mapConcurrently(repositories, async (repository) => {
-    const catalog = await open(repository)
-    const { points, problems } = await catalog.scan(source)
-    return { problems, points: points.map((point): StoredPoint => ({ ...point, catalog })) }
-  })
-  return listings.some(({ problems }) => problems.length > 0)
-    ? undefined
-    : listings.flatMap(({ points }) => points).sort(newestFirst)
-}
-
-/**
- * Returns the first of `tables` that none of the recovery points has, with their table names. Undefined if a manifest
- * lists no tables.
- */
-async function findUnknownTable(points: readonly StoredPoint[], tables: readonly string[], signal: AbortSignal) {
-  const known = new Set<string>()
-  let missing = tables
-  for (const { catalog, source, id } of points) {
-    signal.throwIfAborted()
-    const { manifest } = await catalog.readManifest(source, id)
-    if (!manifest.content) return undefined
-    for (const name of countTableRows(manifest.content).keys()) known.add(name)
-    const omitted = (manifest.omissions ?? []).flatMap(({ names }) => names)
-    missing = missing.filter(
-      (table) => matchTables(table, known).length === 0 && !omitted.some((name) => isSimilar(table, name)),
-    )
-    if (missing.length === 0) return undefined
-  }
-
-  // A name without a schema is compared with the names without theirs.
-  const [table = ''] = missing
-  const quoted = [...known].find((name) => isSimilar(table, name))
-  return {
-    table,
-    quoted,
-    known: [...known].map((name) => (table.includes('.') ? name : stripSchema(name))),
-  }
-}
-
-/** Returns true if two names of tables differ only in quotes, case or a missing schema. */
-function isSimilar(typed: string, name: string): boolean {
-  const simplify = (text: string) => `.${text.replace(/["\s]/g, '').toLowerCase()}`
-  return simplify(name).endsWith(simplify(typed))
 }
