@@ -3,15 +3,15 @@ import { workflowInfo } from '@temporalio/workflow'
 import type { StandbyReport } from '../src/contract/failover.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
-import { awaitStreaming, liftSynchronous, recordEvidence } from './failover-steps/rejoin.ts'
-import { NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rewind-or-clone.ts'
+import { awaitStreaming, recordEvidence } from './failover-steps/rejoin.ts'
+import { fenceStandbySite, NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rewind-or-clone.ts'
 import { createStepRunner, type GroupJob } from './failover-steps/step-runner.ts'
 import { control, siteWorker, WHILE_REPLAYING } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { tolerate, workflowFailure } from './lib/failure.ts'
 import { unlessEmpty } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
-import { joinOtherNodes, listSiteHosts, runOnHosts } from './failover-steps/patroni-nodes.ts'
+import { joinOtherNodes } from './failover-steps/patroni-nodes.ts'
 
 const DATA_KIND_LABELS = { nothing: 'no data', standby: 'a standby', own: 'data that may exist nowhere else' }
 /** How long to wait for a restarted standby to resume streaming. After this timeout, the standby is rebuilt. */
@@ -60,18 +60,7 @@ type RebuildOutcome = Pick<StandbyReport, 'method' | 'methodReason' | 'lostWrite
  */
 async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<RebuildOutcome> {
   const { run, steps, plan } = job
-  const { group, from: primary, fromHost, to: site, toHost, epoch, checks } = plan
-  const fenceStandby = () =>
-    runOnHosts(listSiteHosts(plan, site, toHost), (host) =>
-      siteWorker(host).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`),
-    )
-  const fence = async () => {
-    // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it
-    // restarts.
-    await steps.required(['fence', site], fenceStandby, undefined, { needsOperator: true })
-    // Only after the stop, which invalidates the evidence that the standby confirms every commit.
-    await liftSynchronous(job, primary, fromHost)
-  }
+  const { group, from: primary, fromHost, to: site, toHost, checks } = plan
   if (checks.every(({ ok }) => ok)) {
     if (plan.synchronous?.isLifted)
       await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
@@ -85,7 +74,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
     })
 
   run.phase('fence')
-  await fence()
+  await fenceStandbySite(job)
   if (discardOldData) return rebuildSite(job, { isDisposable: true })
   const data = await steps.skippable(
     ['check', site],
@@ -97,7 +86,7 @@ async function rebuildIfNeeded(job: GroupJob, discardOldData: boolean): Promise<
   const kind = data?.kind ?? 'own'
   if (kind === 'standby') {
     if (await tryRestartStandby(job)) return finishWithoutRebuild(job, 'restart')
-    await fence()
+    await fenceStandbySite(job)
   }
   return rebuildSite(job, { isDisposable: kind !== 'own' })
 }

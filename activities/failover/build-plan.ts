@@ -145,6 +145,8 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     for (const step of steps) step.isInLostSite = step.host !== undefined && getHostSite(config, step.host) === from
 
   const { maxLag, approvals } = group
+  const streamed = describeStreaming(config, group)
+  const catchUp = `let ${to} catch up from ${mode === 'unplanned' ? 'the archive' : from}`
   const plan: Omit<FailoverPlan, 'hash'> = {
     group: name,
     from,
@@ -153,7 +155,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     toHost: standby.host,
     epoch,
     source: group.source,
-    streamed: describeStreaming(config, group),
+    streamed,
     fromReachable: (facts[from]?.reachable ?? false) && !facts[from]?.cluster?.silentHosts.length,
     ...describeClusters(group, facts),
     lag,
@@ -167,7 +169,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     text: [
       ...describeSteps(steps, 'before', mode),
       `fence ${from}`,
-      `archive the remaining WAL of ${from}`,
+      streamed ? catchUp : `archive the remaining WAL of ${from}`,
       `promote ${to}`,
       ...describeSynchronousPlan(sites),
       ...group.traffic.map(({ record }) => `${record} to ${to}`),

@@ -165,7 +165,8 @@ const HOST_STEPS = {
     options: DrainOptions & { rejoined?: { oldestUnarchived?: string } },
   ) {
     const push = createWalCommands(services.config, group, site)?.push ?? (await readArchiveCommand(site))
-    if (!push) return { reachable: false, segments: 0, detail: 'the failover group has no archive' }
+    const detail = site.streamSlots?.length ? 'none, because its WAL is streamed' : 'the failover group has no archive'
+    if (!push) return { reachable: false, segments: 0, detail }
     if (options.rejoined) {
       const { length } = await archiveAfterRejoin(site, push, options.rejoined.oldestUnarchived)
       return { reachable: true, segments: length, detail: `${plural(length, 'WAL segment')} archived` }

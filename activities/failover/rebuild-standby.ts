@@ -21,6 +21,7 @@ import {
 } from '../../src/failover/rebuild/old-data-dir.ts'
 import { exportLostWrites, type LostWritesReport } from '../../src/failover/lost-writes/export.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
+import { findUnavailableSegment, withServedWal } from '../../src/failover/rebuild/recycled-wal.ts'
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
 import {
   awaitStreaming,
@@ -30,11 +31,12 @@ import {
   prepareStandbyStart,
   rejoinAsStandby,
 } from '../../src/failover/rebuild/standby.ts'
-import { rewind } from '../../src/failover/rebuild/rewind.ts'
+import { rewind, type RewindRequest } from '../../src/failover/rebuild/rewind.ts'
 import { inspectSite, listSitePids, type Site } from '../../src/failover/site.ts'
 import { restoreStandbyNames } from '../../src/failover/synchronous/state.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
 import { ensureSlot } from '../../src/failover/lag-and-slots.ts'
+import type { ArchiveGet } from '../../src/postgres/replication/wal-files.ts'
 import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import {
@@ -98,19 +100,35 @@ const REBUILD_STEPS = {
     return { hasDiverged: await hasDiverged(site, await getSite(primary)) }
   },
 
-  /** Returns the reason why the site does not stream from the primary, if it can be found. */
-  diagnoseStreaming: async ({ site }: SiteJob): Promise<{ cause?: string }> => ({
-    cause: await diagnoseStreaming(site),
-  }),
+  /**
+   * Returns the reason why the site does not stream from the primary, if it can be found. With `isWalGone`, only a
+   * clone helps.
+   */
+  async diagnoseStreaming(
+    { site, getSite }: SiteJob,
+    { primary }: { primary: string },
+  ): Promise<{ cause?: string; isWalGone?: boolean }> {
+    const cause = await diagnoseStreaming(site)
+    if (cause) return { cause }
+    const segment = await findUnavailableSegment(site, await getSite(primary))
+    return segment
+      ? { cause: `neither ${primary} nor its archive has the WAL segment ${segment}`, isWalGone: true }
+      : {}
+  },
 
-  async exportLostWrites(job: SiteJob, { primary }: RebuildInput): Promise<LostWrites> {
+  async exportLostWrites(job: SiteJob, input: RebuildInput): Promise<LostWrites> {
     const { services, group, site, getSite, reportPhase: onProgress } = job
     const archive = createWalCommands(services.config, group, site)
-    const fork = await findExportStart(site, await getSite(primary))
+    const primary = await getSite(input.primary)
+    const fork = await findExportStart(site, primary)
     if (!fork) return { known: true, ...EMPTY_EXPORT }
     const warning = await archivePendingWal(site, archive, fork)
     const sink = await createLostWritesSink(job, fork.lsn)
-    const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet: archive?.get, onProgress }))
+
+    // The site usually has all of that WAL, so an unreadable archive counts as an empty one.
+    const { fetch } = openGroupArchive(services, group, primary)
+    const archiveGet: ArchiveGet = archive?.get ?? ((name, into) => fetch(name, into).catch(() => false))
+    const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet, onProgress }))
     return warning === undefined
       ? lost
       : { ...lost, warnings: [...(lost.warnings ?? []), ...toWarnings('wal-missing', warning)] }
@@ -119,9 +137,12 @@ const REBUILD_STEPS = {
   async rewindOldPrimary(job: SiteJob, input: RebuildInput): Promise<RebuildResult> {
     const { services, group, site } = job
     if ((await inspectSite(site)).role === 'standby') return { method: 'none', kept: await findOldDataDir(site) }
-    const withRestoreCommand = createWalCommands(services.config, group, site)?.withRestoreCommand
     const request = await prepareRebuild(job, input)
-    await rewind({ ...request, withRestoreCommand, archive: openGroupArchive(services, group, request.primary) })
+    const archive = openGroupArchive(services, group, request.primary)
+    const withRestoreCommand: RewindRequest['withRestoreCommand'] =
+      createWalCommands(services.config, group, site)?.withRestoreCommand ??
+      (group.source === undefined ? undefined : (use) => withServedWal(site, archive, use))
+    await rewind({ ...request, withRestoreCommand, archive })
     return { method: 'rewind', kept: await findOldDataDir(site) }
   },
 

@@ -1,4 +1,4 @@
-/** Checks the guarantees that a synchronous failover group must meet after every failover and failback. */
+/** Checks the guarantees that a failover group must meet after every failover and failback. */
 import { setTimeout as delay } from 'node:timers/promises'
 import { awaitStreaming, type PairSite, SYNCHRONOUS_STANDBY_NAMES } from '../toolbox/pair.ts'
 import { queryOnce } from '../toolbox/postgres.ts'
@@ -70,13 +70,13 @@ async function readRole({ config }: PairSite): Promise<'primary' | 'standby' | '
   return row['standby'] ? 'standby' : 'primary'
 }
 
-async function assertSinglePrimary(primary: PairSite, standby: PairSite): Promise<void> {
+export async function assertSinglePrimary(primary: PairSite, standby: PairSite): Promise<void> {
   if ((await readRole(primary)) !== 'primary') throw new Error(`${primary.name} does not accept writes`)
   if ((await readRole(standby)) !== 'standby') throw new Error(`${standby.name} does not run as a standby`)
 }
 
 /** Throws if the site has an inactive replication slot, which would retain WAL until the disk is full. */
-async function assertNoInactiveSlots(site: PairSite): Promise<void> {
+export async function assertNoInactiveSlots(site: PairSite): Promise<void> {
   const slots = await site.query(
     'select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null',
   )

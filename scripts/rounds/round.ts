@@ -4,6 +4,7 @@
  */
 import { rename } from 'node:fs/promises'
 import { join } from 'node:path'
+import type { WorkflowHandle } from '@temporalio/client'
 import type { FailbackReport, FailoverReport } from '../../src/contract/failover.ts'
 import { awaitUnattendedResult, runWorkflow, startWriter } from '../quickstart/session.ts'
 import { approveAs, lostWalPaths, crashWithWalLoss, killServer } from '../quickstart/steps-failover.ts'
@@ -47,17 +48,8 @@ export interface RoundReport {
  * switch.
  */
 export async function runRound(session: RoundsSession, { round, random, pauseMs }: RoundOptions): Promise<RoundReport> {
-  const { stack, pooler, primary: home, standby: other } = session
-  await home.query('truncate writes')
-  session.writerLog = join(stack.dir, `writer-${round}.log`)
-  await startWriter(session, {
-    first: round * IDS_PER_ROUND,
-    pauseMs,
-    pooler: { host: pooler.address, port: pooler.port },
-  })
-  await assertReady(session)
-  const backups = await startSlowBackups(session, round)
-  await generateWalTraffic(home, random)
+  const { primary: home, standby: other } = session
+  const backups = await beginRound(session, { round, random, pauseMs })
 
   const failureMode = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed with WAL loss'
   const failover = await measureSwitch(session, () => failOver(session, round, failureMode))
@@ -89,6 +81,22 @@ export async function runRound(session: RoundsSession, { round, random, pauseMs 
   return { round, failureMode, ...outages, failbackMethod, acknowledged, backup }
 }
 
+/** Starts the writer with an empty table, and the slow backups, which it returns. */
+export async function beginRound(session: RoundsSession, { round, random, pauseMs }: RoundOptions) {
+  const { stack, pooler, primary } = session
+  await primary.query('truncate writes')
+  session.writerLog = join(stack.dir, `writer-${round}.log`)
+  await startWriter(session, {
+    first: round * IDS_PER_ROUND,
+    pauseMs,
+    pooler: { host: pooler.address, port: pooler.port },
+  })
+  await assertReady(session)
+  const backups = await startSlowBackups(session, round)
+  await generateWalTraffic(primary, random)
+  return backups
+}
+
 /**
  * Runs the readiness check in place of its schedule. The check also records the evidence that the standby confirms
  * every commit.
@@ -114,12 +122,22 @@ async function failOver(
 }
 
 /** Runs a failover or failback. Throws if it needs an operator for more than the approval, or gives up a guarantee. */
-async function runApproved<T extends FailoverReport | FailbackReport>(
+export async function runApproved<T extends FailoverReport | FailbackReport>(
+  ...args: Parameters<typeof startApproved>
+): Promise<T> {
+  const report = await awaitUnattendedResult<T>(await startApproved(...args))
+  if (report.guaranteesLost.length > 0)
+    throw new Error(`the ${args[1]} is degraded: ${report.guaranteesLost.join('; ')}`)
+  return report
+}
+
+/** Starts a failover or failback, and approves its plan. */
+export async function startApproved(
   { stack }: RoundsSession,
   workflow: 'failover' | 'failback',
   round: number,
   options = {},
-): Promise<T> {
+): Promise<WorkflowHandle> {
   const input = { group: 'shop', reason: `round ${round}`, requestedBy: 'rounds', ...options }
   const handle = await stack.client.workflow.start(workflow, {
     taskQueue: 'holdfast',
@@ -127,10 +145,7 @@ async function runApproved<T extends FailoverReport | FailbackReport>(
     args: [input],
   })
   await approveAs(handle, 'second-person', 'plan reviewed')
-  const report = await awaitUnattendedResult<T>(handle)
-  if (report.guaranteesLost.length > 0)
-    throw new Error(`the ${workflow} is degraded: ${report.guaranteesLost.join('; ')}`)
-  return report
+  return handle
 }
 
 /**
@@ -144,6 +159,6 @@ async function measureScript(session: RoundsSession): Promise<ClientOutage> {
   return outage
 }
 
-function assertNoClientErrors({ errors }: ClientOutage, subject: string): void {
+export function assertNoClientErrors({ errors }: ClientOutage, subject: string): void {
   if (errors > 0) throw new Error(`${subject}, a planned switch, failed ${errors} writes of clients behind the pooler`)
 }

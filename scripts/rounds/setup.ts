@@ -1,6 +1,6 @@
 /**
- * Starts the servers for the rounds: the quickstart's stack, with a synchronous standby and PgBouncer in front of the
- * DNS name.
+ * Starts the servers for the rounds: the quickstart's stack, with PgBouncer in front of the DNS name. The standby is
+ * synchronous with pgBackRest, and asynchronous with streamed WAL, so that it can lag.
  */
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import type { AdjustableConfig } from '../quickstart/config-text.ts'
@@ -10,6 +10,7 @@ import { emptyReport } from '../quickstart/report.ts'
 import type { QuickstartSession } from '../quickstart/session.ts'
 import { type Cleanup, startStack } from '../quickstart/stack.ts'
 import { fillDatabase } from '../quickstart/steps-backup.ts'
+import { STREAMING_SETTINGS, startStreaming, streamWal } from '../quickstart/streaming.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { type PgBouncer, startPgBouncer } from '../toolbox/pgbouncer.ts'
 import { freePort } from '../toolbox/ports.ts'
@@ -19,8 +20,12 @@ import { addBallast, addSlowSources } from './slow-backups.ts'
 /** PgBouncer's `dns_max_ttl`. It is shorter than any switch, so that it sets no lower limit for the script's outage. */
 export const POOLER_DNS_CACHE_MS = 100
 
+/** Two segments, so that a server soon recycles the WAL that no slot keeps. */
+const SMALL_WAL = { min_wal_size: '32MB', max_wal_size: '32MB' }
+
 export interface RoundsSession extends QuickstartSession {
   pooler: PgBouncer
+  archive: 'pgbackrest' | 'stream'
 }
 
 /**
@@ -28,10 +33,11 @@ export interface RoundsSession extends QuickstartSession {
  * throws.
  */
 export async function startRoundsSession(
-  options: Pick<QuickstartSession, 'say' | 'signal' | 'scale'>,
+  options: Pick<RoundsSession, 'say' | 'signal' | 'scale' | 'archive'>,
   cleanup: Cleanup,
 ): Promise<RoundsSession> {
   const { say, signal } = options
+  const isStreamed = options.archive === 'stream'
   await ensureToolbox({
     only: [...QUICKSTART_PROGRAMS, ...ENGINES.filter(({ name }) => name === 'pgbouncer')],
     progress: say,
@@ -41,12 +47,17 @@ export async function startRoundsSession(
   const adjust = (config: AdjustableConfig) => {
     addSlowSources(config)
     addPoolerSteps(config, port)
+    if (isStreamed) streamWal(config)
   }
   const stack = await startStack(say, cleanup, signal, {
-    synchronous: true,
+    synchronous: !isStreamed,
     // The slow dumps continue on the old primary once it is a standby. Without the feedback, they would stall its
     // replay for 30 seconds.
-    settings: { wal_level: 'logical', hot_standby_feedback: 'on' },
+    settings: {
+      wal_level: 'logical',
+      hot_standby_feedback: 'on',
+      ...(isStreamed && { ...STREAMING_SETTINGS, ...SMALL_WAL }),
+    },
     // Without bundling, the backup and restore of each round make one S3 request for each of more than a thousand small
     // files.
     pgbackrestSettings: { 'repo1-bundle': 'y' },
@@ -63,6 +74,7 @@ export async function startRoundsSession(
   await fillDatabase(session)
   await addBallast(session)
   await prepareLoad(session)
+  if (isStreamed) await startStreaming(stack)
   return session
 }
 

@@ -117,10 +117,10 @@ export function listDrillProblems({ checks, recoveries, cleanup }: DrillFindings
     .map(({ name, expected, found }) => `${name}: expected ${expected}, found ${found}`)
   const missed = recoveries.flatMap(({ name, measurement }) =>
     (['rto', 'rpo'] as const).flatMap((kind) => {
-      const { met, seconds = 0, objectiveSeconds = 0 } = measurement[kind]
+      const { met, seconds = 0, objectiveSeconds = 0, isUpperBound } = measurement[kind]
       if (met !== false) return []
-      const value = `${kind === 'rto' ? 'recovery time' : 'data loss'} of ${formatSeconds(seconds)}`
-      return `${name}: the ${value} misses the ${kind.toUpperCase()} of ${formatSeconds(objectiveSeconds)}`
+      const value = `${kind === 'rto' ? 'recovery time' : 'data loss'} of ${isUpperBound ? 'at most ' : ''}${formatSeconds(seconds)}`
+      return `${name}: the ${value} ${isUpperBound ? 'may miss' : 'misses'} the ${kind.toUpperCase()} of ${formatSeconds(objectiveSeconds)}`
     }),
   )
   return [...failed, ...missed, ...(cleanup?.ok === false ? [cleanup.detail] : [])]

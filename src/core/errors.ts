@@ -350,6 +350,10 @@ export interface FailureParts {
   next?: string
   /** True if a parked step must not be retried automatically after this failure. */
   needsOperator?: boolean
+  /** True if a name in the request is unknown, and probably misspelled. */
+  isUnknownName?: boolean
+  /** True if a standby needs WAL that neither its primary nor its archive has. */
+  isWalGone?: boolean
   /** True if a more privileged login would avoid this failure. */
   needsLogin?: boolean
   /** The run that holds a lock which was refused. */

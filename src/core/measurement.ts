@@ -9,6 +9,8 @@ export interface ObjectiveResult {
   seconds?: number
   objectiveSeconds?: number
   met?: boolean
+  /** True if the real value may be smaller than `seconds`. */
+  isUpperBound?: boolean
   /** How the value was measured, or why it could not be measured. */
   basis: string
 }
@@ -80,10 +82,13 @@ export function selectWorstLoss<T extends ObjectiveResult>(losses: readonly T[])
  */
 export function formatMeasurement({ scenario, rto, rpo }: RecoveryMeasurement, isCopy = false): [string, string] {
   const format = (result: ObjectiveResult, detail: string) => {
-    const { seconds, objectiveSeconds, met, basis } = result
-    const value = seconds === undefined ? `not measured (${basis})` : `${formatSeconds(seconds)}${detail}`
+    const { seconds, objectiveSeconds, met, basis, isUpperBound } = result
+    const measured = `${formatSeconds(seconds ?? 0)}${detail}`
+    const known = isUpperBound ? `at most ${measured} (${basis})` : measured
+    const value = seconds === undefined ? `not measured (${basis})` : known
     if (objectiveSeconds === undefined) return value
-    const verdict = met === undefined ? 'not checked against' : met ? 'within' : 'OVER'
+    const verdict =
+      met === undefined ? 'not checked against' : met ? 'within' : `${isUpperBound ? 'possibly ' : ''}OVER`
     return `${value}; ${verdict} the objective of ${formatSeconds(objectiveSeconds)}${scenario ? ` (scenario ${scenario})` : ''}`
   }
   const waiting = rto.waitingSeconds > 0 ? `, including ${formatSeconds(rto.waitingSeconds)} of waiting for people` : ''

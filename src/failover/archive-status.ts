@@ -2,10 +2,12 @@
  * Helpers for archiving WAL on behalf of a PostgreSQL server. They expand its `archive_command` and maintain
  * `pg_wal/archive_status`, where a `.done` file marks a segment as archived.
  */
-import { chown, mkdir, readdir, rename, stat, writeFile } from 'node:fs/promises'
+import { chown, mkdir, readdir, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { hasErrorCode } from '../core/errors.ts'
 import { run } from '../util/process/run.ts'
-import { ifMissing } from '../util/filesystem/missing-files.ts'
+import { ifMissing, pathExists } from '../util/filesystem/missing-files.ts'
+import { withControlFileDir } from './control-data.ts'
 import { type Site, toSiteCommand } from './site.ts'
 
 /** A file in pg_wal to be archived. */
@@ -102,6 +104,30 @@ export async function readArchiveCommand(site: Site): Promise<ArchivePush | unde
     })
     return run(command, { signal: site.signal, timeoutMs: 120_000 })
   }
+}
+
+const PROBE_FILE = 'holdfast.probe'
+/** Long enough for `holdfast pgbackrest archive-get` to give up on a silent repository and ask the next one. */
+const PROBE_TIMEOUT_MS = 15_000
+
+/**
+ * Fetches a WAL file with the site's `restore_command`, and deletes it again. The file is `missing` if the site has no
+ * such command, or it fails. The result is `unknown` after a timeout.
+ */
+export async function probeRestoreCommand(site: Site, name: string): Promise<'found' | 'missing' | 'unknown'> {
+  const template = await readSiteSetting(site, 'restore_command')
+  if (template === '') return 'missing'
+  const args = ['-c', expandCommandTemplate(template, { f: name, p: PROBE_FILE })]
+  const fetch = async (pgPath: string) => {
+    const command = { program: 'sh', args, cwd: site.dataDir, env: { PGBACKREST_PG1_PATH: pgPath } }
+    await run(await toSiteCommand(site, command), { signal: site.signal, timeoutMs: PROBE_TIMEOUT_MS })
+  }
+  const failure = await withControlFileDir(site, fetch).catch((error: unknown) => error)
+  const isFound = await pathExists(join(site.dataDir, PROBE_FILE))
+  await rm(join(site.dataDir, PROBE_FILE), { force: true })
+  site.signal?.throwIfAborted()
+  if (isFound) return 'found'
+  return hasErrorCode(failure, 'PROCESS_TIMEOUT') ? 'unknown' : 'missing'
 }
 
 /** Expands placeholders such as `%p`, `%f` and `%%` in the same way as PostgreSQL. */

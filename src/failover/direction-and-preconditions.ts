@@ -54,7 +54,12 @@ export function decideFailover({ group, mode, home, sites, facts }: FailoverPlan
   const to = names.find((name) => name !== from)
   if (!to) throw notReady('the failover group has only one site', 'correct failoverGroups in holdfast.yaml')
   if (mode === 'failback' && from === home)
-    throw notReady(`${home} is already the primary`, 'nothing: there is no failback to do')
+    throw notReady(
+      `${home} is already the primary`,
+      facts[to]?.role === 'standby'
+        ? 'nothing: there is no failback to do'
+        : `to export the writes that only ${to} has, and make it the standby: holdfast standby rebuild ${group}`,
+    )
   const checks = [...checkTargetSite(mode, to, facts[to]), ...checkOldPrimaryDown(from, facts[from])]
   if (mode === 'planned' || mode === 'unplanned')
     checks.push(

@@ -2,10 +2,10 @@
 import { readFile, rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, onTestFinished, test, vi } from 'vitest'
-import type { AdjustableConfig } from '../../scripts/quickstart/config-text.ts'
 import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { approveAs, killServer } from '../../scripts/quickstart/steps-failover.ts'
+import { STREAMING_SETTINGS, startStreaming, streamWal } from '../../scripts/quickstart/streaming.ts'
 import type { PairSite } from '../../scripts/toolbox/pair.ts'
 import type { FailoverPlan, FailoverReport, StandbyReport } from '../../src/contract/failover.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
@@ -13,30 +13,16 @@ import { queryRows } from '../../src/postgres/connection/client.ts'
 import type { RecoveryWindows } from '../../src/core/wal/pitr-plan.ts'
 import type { RepositoryConfig } from '../../src/repository/config.ts'
 import { openStore } from '../../src/repository/stores/open.ts'
+import { isRunOpen } from '../../src/temporal/runs/control.ts'
 import { findWalStream } from '../../src/temporal/wal-streams.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { answer, holdfast } from '../support/cli.ts'
-import { postponeSchedules } from '../support/postpone-schedules.ts'
+import { answer, holdfast, refusal } from '../support/cli.ts'
 import { waitForWorkers } from '../support/workers-ready.ts'
 
 const POLL = { timeout: 180_000, interval: 500 }
 const cleanup = createCleanup()
 let stack: Stack
 let slot: string
-
-function streamWal(config: AdjustableConfig): void {
-  const { schedules: _, ...common } = config.sources['shop-logical'] as Record<string, unknown>
-  Object.assign(config, { archives: { wal: { repository: 'hot' } } })
-  config.sources['shop-logical'] = { ...common, walSource: 'shop' }
-  config.sources['shop'] = {
-    ...common,
-    driver: 'postgres-physical',
-    engine: 'basebackup',
-    startFast: true,
-    wal: { archive: 'wal', stream: true },
-  }
-  postponeSchedules(config)
-}
 
 const cli = (...args: string[]) => ['--config', stack.configFile, ...args]
 const hasSlot = async (site: PairSite) =>
@@ -54,14 +40,14 @@ async function startFailover(input: object, preview = /./) {
 beforeAll(async () => {
   // startStack changes TMPDIR. Stubbing it first lets afterAll restore it.
   vi.stubEnv('TMPDIR', process.env['TMPDIR'])
-  const settings = { archive_mode: 'off', restore_command: '', wal_keep_size: '0', max_slot_wal_keep_size: '1GB' }
-  stack = await startStack(() => {}, cleanup, new AbortController().signal, { adjust: streamWal, settings })
+  stack = await startStack(() => {}, cleanup, new AbortController().signal, {
+    adjust: streamWal,
+    settings: STREAMING_SETTINGS,
+  })
   slot = findWalStream(stack.config, 'shop')?.slot ?? ''
   await waitForWorkers(stack)
   await stack.pair.primary.query('create table writes (id int primary key); insert into writes values (1)')
-  await answer(cli('apply'))
-  await until(() => hasSlot(stack.pair.primary), { timeoutMs: POLL.timeout, label: 'the receiver' })
-  await answer(cli('backup', 'shop', '--kind', 'full'))
+  await startStreaming(stack)
 }, 600_000)
 afterAll(async () => {
   await cleanup.end()
@@ -72,6 +58,25 @@ test('the readiness check does not take the receiver and its slot for those of a
   const options = { taskQueue: 'holdfast', workflowId: 'readiness', args: [{ group: 'shop' }] }
   const { checks }: FailoverPlan = await stack.client.workflow.execute('evaluateReadiness', options)
   expect(checks.filter(({ detail }) => detail.includes(slot))).toEqual([])
+})
+
+const startDrill = (scope: string, input = {}) => {
+  const args = [{ scope, subject: 'shop', requestedBy: 'ana', reason: 'test', ...input }]
+  return stack.client.workflow.start('drill', { taskQueue: 'holdfast', workflowId: scope, args })
+}
+
+test('a rehearsal passes', { timeout: 600_000 }, async () => {
+  await answer(cli('verify', 'shop'))
+  expect(await (await startDrill('rehearsal')).result()).toMatchObject({ verdict: 'passed' })
+})
+
+test('a drill of the failover passes', { timeout: 600_000 }, async () => {
+  const drill = await startDrill('failover', { stay: '1s' })
+  for (const id of ['failover/failover', 'failover/failback']) {
+    await expect.poll(() => isRunOpen(stack.client, id), POLL).toBe(true)
+    await approveAs(stack.client.workflow.getHandle(id), 'bo', 'as announced')
+  }
+  expect(await drill.result()).toMatchObject({ verdict: 'passed', cleanup: { ok: true } })
 })
 
 test('a planned switch moves the slot to the new primary', { timeout: 400_000 }, async () => {
@@ -100,8 +105,14 @@ test('an unplanned failover leaves no gap if the receiver is late, and takes dum
   await expect.poll(listDumps, POLL).toMatchObject([{ kind: 'post_failover' }])
   await writeFile(hba, rules)
   await east.query('select pg_reload_conf()')
-  const { guaranteesLost } = await awaitUnattendedResult<FailoverReport>(handle)
+  const { guaranteesLost, loss, measurement } = await awaitUnattendedResult<FailoverReport>(handle)
   expect(guaranteesLost).toContainEqual(expect.stringMatching(/no WAL of east is stored yet, so dumps of shop-logical/))
+
+  // This failover went to the configured primary site, so there is no failback.
+  expect(loss.text).toMatch(/^at most .* the last commit that survived is from 20.*: holdfast standby rebuild shop$/)
+  expect(measurement.rpo.isUpperBound).toBe(true)
+  const failback = await refusal(cli('failback', 'shop', '--reason', 'test', '--by', 'ana'))
+  expect(failback.next).toContain('holdfast standby rebuild shop')
 
   await answer(cli('backup', 'shop', '--kind', 'full'))
   const { sources } = JSON.parse((await holdfast(cli('status', '--json'))).stdout)
@@ -161,7 +172,10 @@ test('the old primary is cloned if the archive lacks that WAL too', { timeout: 6
 
 const listIds = (site: Pick<PairSite, 'query'>) => site.query('select id from writes order by id')
 
-/** Stops the WAL receiver of the standby, commits rows in two segments, and crashes the primary once they are stored. */
+/**
+ * Stops the WAL receiver of the standby, and commits three rows in two segments. Crashes the primary once it has stored
+ * them, and recycled the first.
+ */
 async function crashWithLaggingStandby(primary: PairSite, standby: PairSite) {
   await standby.query(`alter system set primary_conninfo = 'host=127.0.0.9 port=1'`)
   await standby.query('select pg_reload_conf()')
@@ -171,6 +185,8 @@ async function crashWithLaggingStandby(primary: PairSite, standby: PairSite) {
   const [row] = await primary.query('select pg_current_wal_flush_lsn() as lsn')
   const isStored = `select from pg_stat_replication where write_lsn >= '${row?.['lsn']}'`
   await expect.poll(() => primary.query(isStored), POLL).toHaveLength(1)
+  await primary.query(`select pg_drop_replication_slot('${stack.pair.slot}')`)
+  await primary.query('checkpoint')
   const ids = await listIds(primary)
   await killServer(primary)
   return ids
@@ -188,10 +204,17 @@ test('a standby that was cut off gets the missing commits from the archive', { t
   expect(await rebuildStandby(east, west)).toMatchObject({ method: 'rewind' })
 })
 
+let beforeFork: { time: string; xid: string; ids: object[] }
+
 test('a failover goes on if the archive cannot be read, and says how to recover its commits', {
   timeout: 600_000,
 }, async () => {
   const { primary: east, standby: west } = stack.pair
+  await answer(cli('backup', 'shop', '--kind', 'full'))
+  await answer(cli('backup', 'shop-logical'))
+  const [row] = await east.query('insert into writes select max(id) + 1 from writes returning txid_current() as xid')
+  beforeFork = { ids: await listIds(east), time: new Date().toISOString(), xid: String(row?.['xid']) }
+  await expect.poll(() => listIds(west), POLL).toEqual(beforeFork.ids)
   const ids = await crashWithLaggingStandby(east, west)
   const { identityFile = '' } = stack.config.encryption
   await rename(identityFile, `${identityFile}.away`)
@@ -202,7 +225,45 @@ test('a failover goes on if the archive cannot be read, and says how to recover 
   expect(await listIds(west)).toEqual(ids.slice(0, -3))
 
   const command = /the archive has later WAL than west.*: holdfast (restore .*)/.exec(guaranteesLost.join('\n'))?.[1]
-  const { connection = '', instance } = await answer<RestoreReport>(cli(...(command?.split(' ') ?? [])))
-  onTestFinished(() => answer(cli('instance', 'discard', 'shop', instance)))
-  expect(await queryRows(connection, 'select id from public.writes order by id')).toEqual(ids)
+  expect(await restoreIds(...(command?.split(' ') ?? []))).toEqual(ids)
+})
+
+/** Runs a command that restores to a new instance, and returns the rows there. */
+async function restoreIds(...command: string[]) {
+  const { connection = '', instance, source } = await answer<RestoreReport>(cli(...command))
+  const ids = await queryRows(connection, 'select id from public.writes order by id')
+  await answer(cli('instance', 'discard', source, instance))
+  return ids
+}
+
+test('a moment before the fork needs no timeline, unlike a later one', { timeout: 600_000 }, async () => {
+  const { time, xid, ids } = beforeFork
+  expect(await restoreIds('restore', 'shop-logical', '--time', time)).toEqual(ids)
+  expect(await restoreIds('restore', 'shop', '--time', time)).toEqual(ids)
+  expect(await restoreIds('restore', 'shop', '--target', `xid=${xid}`)).toHaveLength(ids.length - 1)
+
+  const discarded = await refusal(cli('restore', 'shop', '--target', `xid=${Number(xid) + 1}`))
+  expect(discarded.code).toBe('TARGET_AMBIGUOUS')
+})
+
+test('the export and the rewind get the WAL that the old primary has recycled', { timeout: 600_000 }, async () => {
+  const { primary: east, standby: west } = stack.pair
+  expect(await rebuildStandby(west, east)).toMatchObject({
+    method: 'rewind',
+    lostWrites: { known: true, transactions: 3 },
+  })
+})
+
+test('a site is cloned if its restore_command cannot deliver the WAL after the rewind', {
+  timeout: 900_000,
+}, async () => {
+  const { primary: east, standby: west } = stack.pair
+  await west.query(`alter system set restore_command = 'false'`)
+  await killServer(west)
+  await awaitUnattendedResult(await startFailover({ mode: 'unplanned', acceptLoss: true }))
+  await recycleWal(east)
+  expect(await rebuildStandby(east, west)).toMatchObject({
+    method: 'reclone',
+    methodReason: expect.stringContaining('neither east nor its archive has the WAL segment'),
+  })
 })

@@ -177,5 +177,24 @@ test('a failback whose standby does not stream reports the cause that its host f
     const { awaiting } = await waitForView(run, (view) => view.awaiting !== undefined)
     await run.terminate()
     expect(awaiting?.reason).toMatch(/site east does not stream; no password supplied.*holdfast standby rebuild shop/)
+    expect(awaiting?.reason).toContain(`Before a rebuild, this run must end: holdfast run cancel ${run.workflowId} `)
+  })
+})
+
+test('clones a rewound site whose WAL is gone, and promises no retry if that does not help', async () => {
+  const awaitStreaming = () => Promise.reject(nonRetryableFailure('STANDBY_UNHEALTHY', 'site east does not stream'))
+  const diagnoseStreaming = async () => ({ cause: 'no archive has the WAL', isWalGone: true })
+  const fakes = failbackFakes(() => WHOLE, { awaitStreaming, diagnoseStreaming, fenceStandby: async () => {} })
+  await stage.play(fakes, async () => {
+    const run = await start()
+    const { awaiting } = await waitForView(run, (view) => view.awaiting !== undefined)
+    await run.terminate()
+    expect(stage.ran.filter((name) => /LostWrites|Standby|OldData|Primary/.test(name))).toEqual([
+      'exportLostWrites',
+      'rewindOldPrimary',
+      'fenceStandby',
+      'recloneOldPrimary',
+    ])
+    expect(awaiting?.reason).toMatch(/no archive has the WAL.*only repeated if an operator retries it/)
   })
 })

@@ -114,7 +114,7 @@ test('reports the approval of a failover, a retried step, a skipped step and wha
     expect.objectContaining({ name: 'west accepts writes', ok: false, found: 'not tested' }),
   )
   expect(data.skipped).toEqual([expect.stringContaining('no write on the new primary was tested')])
-  for (const text of ['the slot cdc is lost', 'the key has expired', 'holdfast failback shop'])
+  for (const text of ['the slot cdc is lost', 'the key has expired', 'holdfast standby rebuild shop'])
     expect(JSON.stringify(data.fixes)).toContain(text)
 
   for (const name of ['latest', run.workflowId]) expect(await readReport(name)).toEqual(data)

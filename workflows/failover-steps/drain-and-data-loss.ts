@@ -177,12 +177,15 @@ const pushRemainingWal = (
 
 /** Describes the worst-case data loss of a failover for its report. */
 export function describeDataLoss(
-  { from, lag }: FailoverPlan,
+  { group, from, lag }: FailoverPlan,
   fence: FenceSummary,
   drain: DrainSummary,
-  { lastCanary, forkLsn }: PromoteSummary,
+  { lastCommitAt, lastCanary, forkLsn }: PromoteSummary,
 ): SwitchReport['loss'] {
-  const lacking = `after ${forkLsn}. A failback counts and exports them when its data can be read. Last test write that arrived: ${lastCanary ?? 'none'}`
+  // Unlike a failback, a rebuild also works after a failover to the configured primary site.
+  const lastCommit = lastCommitAt ?? lastCanary
+  const survivor = lastCommit ? `the last commit that survived is from ${lastCommit}` : 'its time is unknown'
+  const lacking = `after the WAL position ${forkLsn}; ${survivor}. To count and export them when ${from} can be read: holdfast standby rebuild ${group}`
   // This also applies to a synchronous group: a primary that still runs can be made to commit without its standby.
   if (!fence.verified) {
     const text = `unknown, because the fence was not verified: ${from} may have accepted writes, and may still accept them, ${lacking}`
@@ -199,5 +202,5 @@ export function describeDataLoss(
     const text = `only writes that were not in the WAL of the old primary when it failed: ${plural(drain.segments, 'WAL segment')} archived, and replayed up to ${drain.replayedLsn}`
     return { isZero: false, lastCanary, text }
   }
-  return { isZero: false, lastCanary, text: `the writes of the old primary until its fence, ${lacking}` }
+  return { isZero: false, lastCanary, text: `at most the writes of ${from} until its fence, ${lacking}` }
 }

@@ -92,7 +92,7 @@ export function createPhaseTimer(run: Run, failedAt?: string) {
 }
 
 /**
- * Returns the data loss of a switch. Lost rows cannot be counted until a failback reads the old primary.
+ * Returns the data loss of a switch. Lost rows cannot be counted until a rebuild reads the old primary.
  *
  * @param fencedAt - The time at which the fence was verified, in epoch milliseconds. The old primary may have accepted
  *   writes until then.
@@ -116,6 +116,7 @@ export function measureSwitchLoss(
   if (lastCommit === undefined) return { basis: 'the time of the last commit that reached the new primary is unknown' }
   return {
     seconds: Math.max(0, (fencedAt - Date.parse(lastCommit)) / 1000),
-    basis: `an upper bound, from the last commit that reached the new primary (${lastCommit}) to the verified fence; a failback counts the lost rows`,
+    isUpperBound: true,
+    basis: `from the last commit that reached the new primary (${lastCommit}) to the verified fence; a rebuild of the standby counts the lost rows`,
   }
 }

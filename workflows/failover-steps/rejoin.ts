@@ -118,7 +118,7 @@ export async function awaitStreaming(
   const result = await siteWorker(primaryHost, { ...REJOIN_OPTIONS, startToCloseTimeout: '24h' })
     .awaitStreaming({ group, epoch, ...sites }, sites.site)
     .catch(async (error: unknown) => {
-      throw await explainStreamingFailure(error, plan, sites.site)
+      throw await explainStreamingFailure(error, plan, sites)
     })
   if (result.liftedNames)
     steps.waive(
@@ -134,16 +134,22 @@ export async function awaitStreaming(
 async function explainStreamingFailure(
   error: unknown,
   { group, from, fromHost, toHost }: FailoverPlan,
-  site: string,
+  { site, primary }: { site: string; primary: string },
 ): Promise<unknown> {
   const { code, reason } = rootFailure(error)
   if (code !== 'STANDBY_UNHEALTHY') return error
-  const { cause } = await siteWorker(site === from ? fromHost : toHost, DIAGNOSIS_OPTIONS)
-    .diagnoseStreaming({ group, site }, site)
-    .catch(tolerate(() => ({ cause: undefined })))
+  const { cause, isWalGone } = await siteWorker(site === from ? fromHost : toHost, DIAGNOSIS_OPTIONS)
+    .diagnoseStreaming({ group, site, primary }, site)
+    .catch(tolerate(() => ({ cause: undefined, isWalGone: undefined })))
   if (!cause) return error
-  const next = `correct this cause; if the standby still does not stream, rebuild it: holdfast standby rebuild ${group}`
-  return workflowFailure(code, `${reason}; ${cause}`, { object: site, next })
+  const repair = isWalGone
+    ? 'clone the standby'
+    : 'correct this cause; if the standby still does not stream, rebuild it'
+  return workflowFailure(code, `${reason}; ${cause}`, {
+    object: site,
+    next: `${repair}: holdfast standby rebuild ${group}`,
+    details: { isWalGone, needsOperator: isWalGone },
+  })
 }
 
 /**

@@ -1,14 +1,14 @@
 /**
  * Turns a fenced site into a streaming standby. Exports the writes that exist only on that site, and then rewinds the
- * site. If the rewind fails, clones the primary instead.
+ * site. If the rewind fails, or the WAL after it is gone, clones the primary instead.
  */
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
-import { awaitDnsExpiry, awaitStreaming, recordEvidence } from './rejoin.ts'
+import { awaitDnsExpiry, awaitStreaming, liftSynchronous, recordEvidence } from './rejoin.ts'
 import { EXPENSIVE_STEP, type GroupJob } from './step-runner.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
-import { joinOtherNodes } from './patroni-nodes.ts'
+import { joinOtherNodes, listSiteHosts, runOnHosts } from './patroni-nodes.ts'
 
 /**
  * Returns the activities that rebuild a site on `host`. An activity may copy a whole data directory, and a worker can
@@ -18,6 +18,20 @@ const rebuildWorker = (host: string) => siteWorker(host, { scheduleToStartTimeou
 
 /** The export report for a site that has no writes missing from the primary. */
 export const NO_LOST_WRITES: LostWrites = { known: true, transactions: 0, tables: [], exported: [], bytes: 0 }
+
+/** Stops the site `plan.to`, and keeps it from starting until it is rebuilt. */
+export async function fenceStandbySite(job: GroupJob): Promise<void> {
+  const { steps, plan } = job
+  const { group, from: primary, fromHost, to: site, toHost, epoch } = plan
+  const fence = () =>
+    runOnHosts(listSiteHosts(plan, site, toHost), (host) =>
+      siteWorker(host).fenceStandby({ group, site, epoch }, `${site}, epoch ${epoch}`),
+    )
+  // The fence fails if the site has become a primary. An automatic retry could then fence that primary while it restarts.
+  await steps.required(['fence', site], fence, undefined, { needsOperator: true })
+  // Only after the stop, which invalidates the evidence that the standby confirms every commit.
+  await liftSynchronous(job, primary, fromHost)
+}
 
 /**
  * Rebuilds the site `plan.to` as a standby of the primary `plan.from`. First exports any transactions that exist only
@@ -37,6 +51,7 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
   const input = { group, site, primary, epoch, isDisposable }
   // Outlives a retry by an operator: after a clone was started, the rewind may find the site already rebuilt.
   let methodReason: string | undefined
+  const clone = () => rebuildWorker(toHost).recloneOldPrimary(input, site)
   const rewindOrClone = async () => {
     try {
       return await rebuildWorker(toHost).rewindOldPrimary(input, site)
@@ -44,12 +59,24 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
       const { code, message } = rootFailure(error)
       if (code !== 'REWIND_FAILED') throw error
       methodReason = message
-      return rebuildWorker(toHost).recloneOldPrimary(input, site)
+      return clone()
     }
   }
   const getMethod = (): 'rewind' | 'reclone' => (methodReason === undefined ? 'rewind' : 'reclone')
   const rebuilt = await steps.required('rebuildStandby', rewindOrClone, getMethod, EXPENSIVE_STEP)
-  await steps.required(['awaitStreaming', site], () => awaitStreaming(job, { site, primary }, fromHost))
+
+  // Whether a `restore_command` delivers all WAL since the rewind shows only in the replay.
+  const awaitStream = () => awaitStreaming(job, { site, primary }, fromHost)
+  const tolerateGoneWal = (error: unknown) => {
+    const { reason, details } = rootFailure(error)
+    if (!details.isWalGone || methodReason !== undefined) throw error
+    methodReason = reason
+  }
+  if (!(await steps.required(['awaitStreaming', site], () => awaitStream().catch(tolerateGoneWal)))) {
+    await fenceStandbySite(job)
+    await steps.required('rebuildStandby', clone, getMethod, EXPENSIVE_STEP)
+    await steps.required(['awaitStreaming', site], awaitStream)
+  }
   await recordEvidence(plan, site, toHost)
 
   // Deletes the old data as soon as the site streams. If a later step ended the run first, the leftover would block the

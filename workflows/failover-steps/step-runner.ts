@@ -127,7 +127,12 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
       if (!isCancellation(cause)) throw cause
     })
     const decision = await operator
-      .awaitDecision(name, describeProblem(error, !needsOperator) + refusal, choices, () => success !== undefined)
+      .awaitDecision(
+        name,
+        describeProblem(run, step, error, !needsOperator) + refusal,
+        choices,
+        () => success !== undefined,
+      )
       .finally(() => {
         scope.cancel()
         return retries
@@ -191,11 +196,8 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
  * Repeats a parked step until it succeeds, and shows its latest error. Waits while the run is paused. Returns undefined
  * if all retries failed, or after a failure with `needsOperator` in its details.
  */
-async function retryWithBackoff<T>(
-  run: Run,
-  { name, action, describe }: ParkedStep<T>,
-  showProblem: (problem: string) => void,
-) {
+async function retryWithBackoff<T>(run: Run, step: ParkedStep<T>, showProblem: (problem: string) => void) {
+  const { name, action, describe } = step
   for (const [index, delayMs] of RETRY_DELAYS_MS.entries()) {
     await sleep(delayMs)
     await condition(() => !run.view.paused)
@@ -210,7 +212,7 @@ async function retryWithBackoff<T>(
     } catch (error) {
       if (isCancellation(error)) throw error
       const isRetried = index + 1 < RETRY_DELAYS_MS.length && !isLeftToOperator(error)
-      showProblem(describeProblem(error, isRetried))
+      showProblem(describeProblem(run, step, error, isRetried))
       if (!isRetried) break
     }
   }
@@ -219,10 +221,17 @@ async function retryWithBackoff<T>(
 
 const isLeftToOperator = (error: unknown): boolean => rootFailure(error).details.needsOperator === true
 
-function describeProblem(error: unknown, isRetried: boolean): string {
+function describeProblem<T>({ view }: Run, { isSkippable }: ParkedStep<T>, error: unknown, isRetried: boolean): string {
   const { code, message } = rootFailure(error)
+  const sentences = [`${code}: ${message.replace(/\.$/, '')}`]
+
+  // The advice for a broken standby is a rebuild, which needs the lock of this run.
+  const end = view.isIrreversible ? isSkippable && 'skip-step <run> <step>' : 'cancel <run>'
+  if (code === 'STANDBY_UNHEALTHY' && end)
+    sentences.push(`Before a rebuild, this run must end: holdfast run ${end} --reason <text>`)
+
   const outlook = isRetried
-    ? 'The step is retried automatically until it succeeds'
+    ? 'The step is retried automatically for about a day'
     : 'The step is only repeated if an operator retries it'
-  return `${code}: ${message.replace(/\.$/, '')}. ${outlook}`
+  return [...sentences, outlook].join('. ')
 }

@@ -55,7 +55,7 @@ export async function undoTransaction({ run, request, walSource, objectives, hos
   const outcome = await withLocks(run, { ...lock, resources: [`points/${walSource}`] }, restore).catch(
     (error: unknown) => {
       const { code, reason, details } = rootFailure(error)
-      const isRefused = code === 'INPUT_INVALID' || details['isUnknownName']
+      const isRefused = code === 'INPUT_INVALID' || details.isUnknownName
       if (undo !== undefined || isCancellation(error) || code === 'PREEMPTED' || isRefused) throw error
       run.warn(
         'wal-missing',

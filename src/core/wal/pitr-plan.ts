@@ -209,7 +209,7 @@ export function choosePitrBase(
         ({ wal, storedAt }) => parseSegmentTimeline(wal) === timeline && storedAt > only.window.to.time,
       ),
   )
-  if (successor) throw replacedTimelineError(target, only.timeline, successor)
+  if (successor) throw replacedTimelineError(target, only, successor)
   return { ...only, label: only.base.label }
 }
 
@@ -301,7 +301,7 @@ function isBeforeFork(goal: ParsedTarget, first: number, other: number, archive:
   if (divergence === undefined) return false
   if (goal.kind === 'lsn') return goal.lsn <= divergence
   if (goal.kind !== 'time') return false
-  // The time of the fork is unknown, but it is later than the time at which the preceding segment was archived.
+  // The listing lacks the time of the fork, but it is later than the time at which the preceding segment was archived.
   const before = archive.segments.filter(
     ({ wal }) =>
       parseSegmentName(wal, archive.segmentBytes)?.number === segmentNumberAt(divergence, archive.segmentBytes) - 1,
@@ -453,6 +453,15 @@ function outOfRangeError(
   )
 }
 
+/** The details of a TARGET_AMBIGUOUS error that is about timelines. */
+export interface TimelineAmbiguity {
+  systemId: string
+  /** The timelines that may reach the target, in ascending order. */
+  timelines: number[]
+  /** The timeline that has replaced them, if it cannot reach the target. */
+  successor?: number
+}
+
 function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCandidate[]): HoldfastError {
   const timelines = branches.map((branch) => branch.timeline)
   return errors.targetAmbiguous(
@@ -460,17 +469,22 @@ function ambiguousTargetError(target: RecoveryTargetSpec, branches: TimelineCand
     {
       object: describeTarget(target),
       next: `add --target timeline=${timelines.at(-1)} for the newest history, or --target timeline=${timelines.slice(0, -1).join(' or ')} for the writes that a restore or failover discarded`,
-      details: { timelines, windows: branches.map((branch) => branch.window) },
+      details: { timelines, systemId: branches[0]?.base.systemId, windows: branches.map((branch) => branch.window) },
     },
   )
 }
 
-const replacedTimelineError = (target: RecoveryTargetSpec, timeline: number, successor: number): HoldfastError =>
+const replacedTimelineError = (
+  target: RecoveryTargetSpec,
+  { timeline, base }: TimelineCandidate,
+  successor: number,
+): HoldfastError =>
   errors.targetAmbiguous(
     `${describeTarget(target)} can be reached only on timeline ${timeline}, which timeline ${successor} has replaced`,
     {
       object: describeTarget(target),
       next: `use a repository that has all WAL of timeline ${successor}, or add --target timeline=${timeline} for the writes that a restore or failover discarded`,
+      details: { timelines: [timeline], systemId: base.systemId, successor },
     },
   )
 

@@ -26,6 +26,7 @@ import { openRecords, replayCommit } from './replay-commit.ts'
 import { planReplayRange } from './replay-range.ts'
 import { restore } from './restore.ts'
 import { findServerProblems, readWalLibraries } from './server-problems.ts'
+import { planAcrossFork } from './target-before-fork.ts'
 import { verify } from './verify.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
 import { describeHistory } from './backup-history.ts'
@@ -110,6 +111,12 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       openRecords: (source, request) => openRecords(engine, { ...request, ...source }),
       replayCommit: (source, request) => replayCommit(engine, { ...request, ...source }),
       ...engine.pointInTime,
+      plan(source, target, manifests) {
+        const openArchive = (systemId: string) => engine.openArchive(source, systemId)
+        return planAcrossFork({ openArchive, osUser: config.osUser }, target, (to) =>
+          engine.pointInTime.plan(source, to, manifests),
+        )
+      },
     },
   }
 }

@@ -55,6 +55,7 @@ import {
   type ReplayStopPosition,
   replayFailure,
 } from './replay.ts'
+import { planAcrossFork } from './target-before-fork.ts'
 import { findTimeStop } from './time-target.ts'
 import { getNoEventTriggersSettings, handOverEventTriggers } from '../../postgres/instance/login-triggers.ts'
 
@@ -208,7 +209,8 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   await makeScratchFolder(dir, osUser)
   const dirs = await createInstanceDirs(dir, osUser)
   const listing = await backup.archive.archive(manifest.consistency.systemId)
-  const plan = planReplay(listing, manifest, stopAt)
+  const reader = { openArchive: () => backup.archive, osUser }
+  const plan = await planAcrossFork(reader, stopAt, (to) => planReplay(listing, manifest, to))
   const walDir = join(dirs.workDir, 'wal')
   const bundledWalDir = plan.needsBundledWal || stopAt?.time ? walDir : undefined
   if (plan.needsBundledWal) await downloadBundledWal(job, walDir)

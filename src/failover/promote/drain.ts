@@ -265,7 +265,7 @@ async function readReplayPosition(standby: Site): Promise<ReplayEnd> {
   if (!row?.standby || !row.replayed)
     throw unhealthy(
       'it is not a standby',
-      'read its server log; if it was promoted by hand, rebuild it: holdfast standby rebuild <group>',
+      'read its server log; if it was promoted by hand, go on without this step: holdfast run skip-step <run> <step> --reason <text>',
     )
   if (row.paused !== 'not paused') throw unhealthy(`its replay is ${row.paused}`, await adviseOnPausedReplay(standby))
   return { replayedLsn: row.replayed, reached: false, receivedLsn: row.received ?? undefined }

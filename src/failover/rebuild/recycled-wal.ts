@@ -1,24 +1,61 @@
 /**
  * Gives a rewound site the WAL that the primary has recycled since the failover. A standby without a `restore_command`
- * would wait for that WAL for ever.
+ * would wait for that WAL for ever, and so would one whose archive lacks it.
  */
-import { readFile } from 'node:fs/promises'
+import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, messageOf } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
-import { parseHistory, parseLsn, segmentEnd, segmentNameInHistory, segmentNumberAt } from '../../core/wal/lsns.ts'
+import {
+  DEFAULT_SEGMENT_BYTES,
+  parseHistory,
+  parseLsn,
+  segmentEnd,
+  segmentNameInHistory,
+  segmentNumberAt,
+} from '../../core/wal/lsns.ts'
 import type { ArchiveReader } from '../../driver-kit/capabilities.ts'
+import {
+  installWalRequestScript,
+  serveWal,
+  walRequestCommand,
+} from '../../drivers/postgres-physical/basebackup/serve-wal.ts'
 import { type Client, queryColumn, queryValue } from '../../postgres/connection/client.ts'
 import { giveToPostgres } from '../../postgres/instance/isolated-instance.ts'
 import { historyFileName, holdsSegment } from '../../postgres/replication/wal-files.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { readFreeBytes } from '../../util/filesystem/free-space.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
+import { createProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
+import { probeRestoreCommand } from '../archive-status.ts'
 import { readSiteControlData } from '../control-data.ts'
-import { readPosition, withSite } from '../site.ts'
+import { readPosition, type Site, withSite } from '../site.ts'
 import type { RebuildRequest } from './shared-steps.ts'
 
 const CONCURRENT_DOWNLOADS = 4
+
+/**
+ * Calls `use` with a `restore_command` that this worker answers from `archive`. pg_rewind reads the site's WAL back to
+ * the last checkpoint before the fork, which the site may have recycled. A file that cannot be read counts as missing.
+ */
+export async function withServedWal(
+  { osUser, signal = new AbortController().signal }: Site,
+  archive: ArchiveReader,
+  use: (restoreCommand: string, signal: AbortSignal) => Promise<unknown>,
+): Promise<unknown> {
+  const dir = await createProcessTempDir('rewind')
+  try {
+    await giveToPostgres(dir, osUser)
+    await installWalRequestScript(dir, osUser)
+    // Most rewinds ask for nothing, and must not wait for a listing. The segment size only guides the prefetch.
+    const listing = { segmentBytes: DEFAULT_SEGMENT_BYTES, segments: [], histories: {} }
+    const archiveGet = (name: string, to: string) => archive.fetch(name, to).catch(() => false)
+    const served = { archive: async () => listing, archiveGet, osUser }
+    return await serveWal(served, dir, signal, (serving) => use(walRequestCommand(dir), serving))
+  } finally {
+    await rm(dir, { recursive: true, force: true })
+  }
+}
 
 /**
  * Fetches the segments that neither the rewound data directory `dir` nor the primary has. The group's slot must exist.
@@ -55,7 +92,16 @@ export async function provideRecycledWal(request: RebuildRequest, dir: string, a
   })
 }
 
-async function listRecycledSegments({ site, primary }: RebuildRequest, dir: string) {
+/**
+ * Returns the next segment that a standby needs, if neither it, the primary nor its `restore_command` has that segment.
+ * Such a standby can never stream. Must run on the standby's host.
+ */
+export async function findUnavailableSegment(site: Site, primary: Site): Promise<string | undefined> {
+  const [next] = (await listRecycledSegments({ site, primary }, site.dataDir)).missing
+  return next !== undefined && (await probeRestoreCommand(site, next)) === 'missing' ? next : undefined
+}
+
+async function listRecycledSegments({ site, primary }: Pick<RebuildRequest, 'site' | 'primary'>, dir: string) {
   const control = await readSiteControlData({ ...site, dataDir: dir })
   const segmentBytes = Number(control.raw['Bytes per WAL segment'])
   const toNumber = (lsn: string) => segmentNumberAt(parseLsn(lsn), segmentBytes)

@@ -89,10 +89,12 @@ async function runRewind(
   if (control.raw['wal_log_hints setting'] !== 'on' && control.raw['Data page checksum version'] === '0')
     throw rewindError(site, 'it has neither data checksums nor wal_log_hints')
   const config = await writeTargetConfig(site, target)
-  const restores = await setRestoreCommand(site, target, config, restoreCommand)
+  const hasOwnCommand = await hasRestoreCommand(site, target, config)
+  if (restoreCommand)
+    await appendFile(join(target, 'postgresql.auto.conf'), formatSettings({ restore_command: restoreCommand }))
   const { connection, env: login } = await selectSourceConnection(primary)
   const env = { ...UNSET_LIBPQ_VARIABLES, ...login, LC_ALL: 'C' }
-  const options = [...(restores ? ['-c'] : []), ...config.map((file) => `--config-file=${file}`)]
+  const options = [...(hasOwnCommand || restoreCommand ? ['-c'] : []), ...config.map((file) => `--config-file=${file}`)]
   const args = ['-R', '-D', target, `--source-server=${connection}`, ...options]
   const command = await toSiteCommand(
     site,
@@ -101,7 +103,7 @@ async function runRewind(
   )
   const { stdout, stderr } = await runUnderEpoch(site, epoch, command, { waitMs: 30_000 }).catch(throwAsRewindFailure)
   if (/no rewind required/.test(stdout + stderr)) await requireAncestor(site, fork, target)
-  if (!restores) await provideRecycledWal(request, target, request.archive)
+  if (!hasOwnCommand) await provideRecycledWal(request, target, request.archive)
 }
 
 /**
@@ -129,16 +131,7 @@ async function writeTargetConfig(site: Site, target: string): Promise<string[]> 
   return [file]
 }
 
-async function setRestoreCommand(
-  site: Site,
-  target: string,
-  config: string[],
-  restoreCommand?: string,
-): Promise<boolean> {
-  if (restoreCommand) {
-    await appendFile(join(target, 'postgresql.auto.conf'), formatSettings({ restore_command: restoreCommand }))
-    return true
-  }
+async function hasRestoreCommand(site: Site, target: string, config: string[]): Promise<boolean> {
   const args = ['-D', target, ...config.flatMap((file) => ['-c', `config_file=${file}`]), '-C', 'restore_command']
   const command = await toSiteCommand(
     site,

@@ -11,16 +11,10 @@ import { run } from '../../util/process/run.ts'
 import { becomesTrue } from '../../util/concurrency/wait.ts'
 import { syncFolder, writeDurably } from '../../util/filesystem/durable-files.ts'
 import { ifMissing, isAccessiblePath, pathExists } from '../../util/filesystem/missing-files.ts'
-import { expandCommandTemplate, markInheritedWalArchived, readSiteSetting } from '../archive-status.ts'
+import { markInheritedWalArchived, probeRestoreCommand, readSiteSetting } from '../archive-status.ts'
 import { hasCanary, writeCanary } from '../checks/canary.ts'
 import { raiseStandbySettings } from '../checks/standby-settings.ts'
-import {
-  controlFile,
-  isShutDownBefore,
-  isStartBlocked,
-  readSiteControlData,
-  withControlFileDir,
-} from '../control-data.ts'
+import { controlFile, isShutDownBefore, isStartBlocked, readSiteControlData } from '../control-data.ts'
 import { raiseEpoch } from '../epoch.ts'
 import { runSupervisorCommand, unblockStart } from '../fence/fence-site.ts'
 import { removePromotionIntents } from '../promotion-records.ts'
@@ -33,7 +27,6 @@ import {
   querySite,
   readPosition,
   type Site,
-  toSiteCommand,
   withSite,
 } from '../site.ts'
 import { listOwnNames, readSynchronousState } from '../synchronous/state.ts'
@@ -160,7 +153,7 @@ async function requireCleanStopBeforeDivergence(site: Site, primary: Site): Prom
     `site ${site.name} (${control.state}, checkpoint at ${control.checkpointLsn}) has writes after ${fork.lsn}, where ${primary.name} left timeline ${fork.timeline}`,
     {
       object: site.name,
-      next: 'holdfast failback <group> --reason <text>: it exports the writes that only this site has, then rewinds it',
+      next: 'export the writes that only this site has, and rewind it: holdfast standby rebuild <group>',
     },
   )
 }
@@ -304,39 +297,12 @@ async function writePassfile(site: Site, primary: Site): Promise<string | undefi
   return passfile
 }
 
-const HISTORY_PROBE_FILE = 'holdfast.history'
-/** Long enough for `holdfast pgbackrest archive-get` to give up on a silent repository and ask the next one. */
-const HISTORY_PROBE_TIMEOUT_MS = 15_000
-
 /**
  * Returns true if the WAL archive contains a newer timeline than the primary's. A server that was promoted manually and
  * then abandoned can leave such a timeline. By default, a standby would follow that timeline instead of the primary.
- *
- * Reads the archive with the standby's `restore_command`, and returns false if that command fails.
  */
-async function hasStrayTimeline(site: Site, timeline: number): Promise<boolean> {
-  const template = await readSiteSetting(site, 'restore_command')
-  if (template === '') return false
-  const into = join(site.dataDir, HISTORY_PROBE_FILE)
-  const command = expandCommandTemplate(template, { f: historyFileName(timeline + 1), p: HISTORY_PROBE_FILE })
-  await withControlFileDir(site, async (pgPath) =>
-    run(
-      await toSiteCommand(site, {
-        program: 'sh',
-        args: ['-c', command],
-        cwd: site.dataDir,
-        env: { PGBACKREST_PG1_PATH: pgPath },
-      }),
-      {
-        signal: site.signal,
-        timeoutMs: HISTORY_PROBE_TIMEOUT_MS,
-      },
-    ),
-  ).catch(() => site.signal?.throwIfAborted())
-  const found = await pathExists(into)
-  await rm(into, { force: true })
-  return found
-}
+const hasStrayTimeline = async (site: Site, timeline: number): Promise<boolean> =>
+  (await probeRestoreCommand(site, historyFileName(timeline + 1))) === 'found'
 
 /**
  * Waits until the standby streams through the group's slot and has received a new test row from the primary.

@@ -154,7 +154,7 @@ function fenceFailedSite(context: GroupSwitch): RunbookStep[] {
     },
     {
       title: `determine which writes ${to} lacks`,
-      note: `This prints the time of the last transaction that ${to} has replayed. Later writes of ${from} may be lost. Keep the data directory of ${from}, and do not start its server: \`holdfast failback\` exports those writes.`,
+      note: `This prints the time of the last transaction that ${to} has replayed. Later writes of ${from} may be lost. Keep the data directory of ${from}, and do not start its server: \`holdfast standby rebuild\` exports those writes.`,
       commands: [query(context, to, 'select pg_last_xact_replay_timestamp()')],
     },
   ]

@@ -164,15 +164,15 @@ function describeFailover(report: FailoverReport): Partial<RunFindings> {
   const state = report.fence.verified
     ? 'is fenced, so'
     : 'may have accepted further writes, so the data loss is unknown, and'
-  const failback = {
+  const rebuild = {
     problem: `${from} ${state} ${group} has no standby`,
-    next: `holdfast failback ${group} --reason <text>`,
+    next: `holdfast standby rebuild ${group}`,
   }
   return {
     summary: `The primary of ${group} moved from ${from} to ${to}.`,
     recoveries: toRecoveries('failover', report),
     checks: listSwitchChecks(report),
-    followUps: [...listLostGuarantees(guaranteesLost), ...(mode === 'unplanned' ? [failback] : [])],
+    followUps: [...listLostGuarantees(guaranteesLost), ...(mode === 'unplanned' ? [rebuild] : [])],
   }
 }
 

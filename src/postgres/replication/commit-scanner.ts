@@ -7,7 +7,7 @@
 
 const PAGE_HEADER = { longBytes: 40, shortBytes: 24, flags: 2, remainingLength: 16, pageSize: 36 }
 const STARTS_WITH_CONTINUATION = 1
-const RECORD_HEADER = { bytes: 24, info: 16, manager: 17 }
+const RECORD_HEADER = { bytes: 24, xid: 4, info: 16, manager: 17 }
 const TRANSACTION_MANAGER = 1
 const OPERATION_MASK = 0x70
 /** XLOG_XACT_COMMIT and XLOG_XACT_COMMIT_PREPARED. */
@@ -18,6 +18,14 @@ const FIRST_MAIN_DATA_ID = 254
 /** Enough for the headers of a commit and its time. */
 const HEAD_BYTES = 48
 const POSTGRES_EPOCH_MS = Date.UTC(2000, 0, 1)
+
+/** A commit record. `xid` is 0 for a prepared transaction, and `endOffset` is in the segment where the record ends. */
+export interface ScannedCommit {
+  /** Epoch milliseconds, rounded up. */
+  at: number
+  xid: number
+  endOffset: number
+}
 
 /** Reads consecutive segments. A commit counts once its last byte was read. */
 export class CommitScanner {
@@ -48,12 +56,12 @@ export class CommitScanner {
   }
 
   /** Reads the new bytes at the end of `received`, which has the current segment from its start. */
-  scan(received: Buffer): void {
+  scan(received: Buffer, onCommit?: (commit: ScannedCommit) => void): void {
     let canContinue = true
     while (canContinue && this.#offset < received.length)
       if (this.#offset % this.#pageBytes === 0) canContinue = this.#readPageHeader(received)
       else if (this.#remaining === 0) canContinue = this.#startRecord(received)
-      else this.#readRecord(received)
+      else this.#readRecord(received, onCommit)
   }
 
   get #pageEnd(): number {
@@ -85,7 +93,7 @@ export class CommitScanner {
     return true
   }
 
-  #readRecord(received: Buffer): void {
+  #readRecord(received: Buffer, onCommit?: (commit: ScannedCommit) => void): void {
     const end = Math.min(this.#offset + this.#remaining, this.#pageEnd, received.length)
     if (this.#headLength !== undefined)
       this.#headLength += received.copy(this.#head, this.#headLength, this.#offset, end)
@@ -95,7 +103,10 @@ export class CommitScanner {
 
     // Records start at multiples of eight bytes.
     this.#offset = Math.ceil(end / 8) * 8
-    if (this.#headLength !== undefined) this.#lastCommitMs = readCommitTime(this.#head) ?? this.#lastCommitMs
+    const at = this.#headLength === undefined ? undefined : readCommitTime(this.#head)
+    if (at === undefined) return
+    this.#lastCommitMs = at
+    onCommit?.({ at, xid: this.#head.readUInt32LE(RECORD_HEADER.xid), endOffset: end })
   }
 }
 

@@ -49,6 +49,13 @@ test('does not round a missed objective to the objective', () => {
   expect(formatMeasurement(measurement).join()).toMatch(/5 min 4 s.*0\.02 s/)
 })
 
+test('does not present an upper bound as the loss, or as a certain miss', () => {
+  const measurement = measureRecovery({ rpoSeconds: 60 }, time, { seconds: 164, isUpperBound: true, basis: 'a fence' })
+  expect(formatMeasurement(measurement)[1]).toBe(
+    'Data loss: at most 2 min 44 s of writes, rows not counted (a fence); possibly OVER the objective of 1 min',
+  )
+})
+
 test('shows a value that was not measured neither as zero nor as met', () => {
   const measurement = measureRecovery({ rpoSeconds: 900 }, time, { basis: 'the time is unknown' })
   expect([measurement.rto.met, measurement.rpo.met, measurement.rpo.seconds]).toEqual([undefined, undefined, undefined])
