@@ -66,6 +66,12 @@ test('holdfast.yaml is valid, and its slot, stanza and roles match the other ste
   expect(block('sh', 'pg_basebackup')).toContain(`-S ${group?.database.slot}`)
 })
 
+test('holdfast.yaml is valid with the sources for streaming', () => {
+  const sources = /^sources:\n(?: .*\n|\n)+/m
+  const text = block('yaml', 'failoverGroups').replace(sources, () => `${block('yaml', 'stream: true')}\n`)
+  expect(parseConfig(text, 'docs/failover.md').sources['shop']).toMatchObject({ group: 'shop', wal: { stream: true } })
+})
+
 test('the wrapper script runs with an empty environment, and reads its environment file', async () => {
   const root = fileURLToPath(new URL('../..', import.meta.url)).replace(/\/$/, '')
   const text = block('sh', 'cat >/usr/local/bin/holdfast')

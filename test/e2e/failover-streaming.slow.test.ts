@@ -240,7 +240,7 @@ test('a moment before the fork needs no timeline, unlike a later one', { timeout
   const { time, xid, ids } = beforeFork
   expect(await restoreIds('restore', 'shop-logical', '--time', time)).toEqual(ids)
   expect(await restoreIds('restore', 'shop', '--time', time)).toEqual(ids)
-  expect(await restoreIds('restore', 'shop', '--target', `xid=${xid}`)).toHaveLength(ids.length - 1)
+  expect(await restoreIds('restore', 'shop', '--target', `xid=${xid}`)).toEqual(ids)
 
   const discarded = await refusal(cli('restore', 'shop', '--target', `xid=${Number(xid) + 1}`))
   expect(discarded.code).toBe('TARGET_AMBIGUOUS')
