@@ -28,6 +28,12 @@ const cli = (...args: string[]) => ['--config', stack.configFile, ...args]
 const hasSlot = async (site: PairSite) =>
   (await site.query(`select from pg_replication_slots where slot_name = '${slot}'`)).length > 0
 
+/** The supervisor would otherwise restart the server, and the fence might then stop it cleanly. */
+async function crash(site: PairSite): Promise<void> {
+  await site.supervise('mask')
+  await killServer(site)
+}
+
 /** Starts a failover, and approves it once its state matches `preview`. */
 async function startFailover(input: object, preview = /./) {
   const args = [{ group: 'shop', reason: 'test', requestedBy: 'ana', ...input }]
@@ -94,7 +100,7 @@ test('an unplanned failover leaves no gap if the receiver is late, and takes dum
   const rules = await readFile(hba, 'utf8')
   await writeFile(hba, `host replication all all reject\n${rules}`)
   await east.query('select pg_reload_conf()')
-  await killServer(west)
+  await crash(west)
   const handle = await startFailover({ mode: 'unplanned', acceptLoss: true })
 
   // These checkpoints would remove the segment of the promotion.
@@ -154,7 +160,7 @@ test('the old primary gets the WAL from the archive if the new one has recycled 
 
 test('the old primary is cloned if the archive lacks that WAL too', { timeout: 600_000 }, async () => {
   const { primary: east, standby: west } = stack.pair
-  await killServer(east)
+  await crash(east)
   const handle = await startFailover({ mode: 'unplanned', acceptLoss: true })
   const { protection, guaranteesLost } = await awaitUnattendedResult<FailoverReport>(handle)
   expect([protection?.backup, guaranteesLost]).toEqual([expect.any(String), []])
@@ -188,7 +194,7 @@ async function crashWithLaggingStandby(primary: PairSite, standby: PairSite) {
   await primary.query(`select pg_drop_replication_slot('${stack.pair.slot}')`)
   await primary.query('checkpoint')
   const ids = await listIds(primary)
-  await killServer(primary)
+  await crash(primary)
   return ids
 }
 
@@ -259,7 +265,7 @@ test('a site is cloned if its restore_command cannot deliver the WAL after the r
 }, async () => {
   const { primary: east, standby: west } = stack.pair
   await west.query(`alter system set restore_command = 'false'`)
-  await killServer(west)
+  await crash(west)
   await awaitUnattendedResult(await startFailover({ mode: 'unplanned', acceptLoss: true }))
   await recycleWal(east)
   expect(await rebuildStandby(east, west)).toMatchObject({
