@@ -5,7 +5,7 @@
 import { join } from 'node:path'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
-import { errors, messageOf } from '../../src/core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../src/core/errors.ts'
 import { formatKeyTimestamp } from '../../src/core/points/ids.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
@@ -21,7 +21,7 @@ import {
 } from '../../src/failover/rebuild/old-data-dir.ts'
 import { exportLostWrites, type LostWritesReport } from '../../src/failover/lost-writes/export.ts'
 import { getRebuildPaths } from '../../src/failover/rebuild/progress-file.ts'
-import { findUnavailableSegment, withServedWal } from '../../src/failover/rebuild/recycled-wal.ts'
+import { findGoneWal, withServedWal } from '../../src/failover/rebuild/recycled-wal.ts'
 import { reclone } from '../../src/failover/rebuild/reclone.ts'
 import {
   awaitStreaming,
@@ -110,10 +110,8 @@ const REBUILD_STEPS = {
   ): Promise<{ cause?: string; isWalGone?: boolean }> {
     const cause = await diagnoseStreaming(site)
     if (cause) return { cause }
-    const segment = await findUnavailableSegment(site, await getSite(primary))
-    return segment
-      ? { cause: `neither ${primary} nor its archive has the WAL segment ${segment}`, isWalGone: true }
-      : {}
+    const gone = await findGoneWal(site, await getSite(primary))
+    return { cause: gone, isWalGone: gone !== undefined }
   },
 
   async exportLostWrites(job: SiteJob, input: RebuildInput): Promise<LostWrites> {
@@ -142,7 +140,13 @@ const REBUILD_STEPS = {
     const withRestoreCommand: RewindRequest['withRestoreCommand'] =
       createWalCommands(services.config, group, site)?.withRestoreCommand ??
       (group.source === undefined ? undefined : (use) => withServedWal(site, archive, use))
-    await rewind({ ...request, withRestoreCommand, archive })
+    await rewind({ ...request, withRestoreCommand, archive }).catch(async (error: unknown) => {
+      // A supervisor may report a start only when the server is consistent, which it cannot be without its WAL.
+      const gone =
+        hasErrorCode(error, 'STANDBY_UNHEALTHY') && (await findGoneWal(site, request.primary).catch(() => ''))
+      if (!gone) throw error
+      throw errors.standbyUnhealthy(`site ${site.name} does not start: ${gone}`, { details: { isWalGone: true } })
+    })
     return { method: 'rewind', kept: await findOldDataDir(site) }
   },
 

@@ -263,13 +263,15 @@ test('the export and the rewind get the WAL that the old primary has recycled', 
 test('a site is cloned if its restore_command cannot deliver the WAL after the rewind', {
   timeout: 900_000,
 }, async () => {
-  const { primary: east, standby: west } = stack.pair
-  await west.query(`alter system set restore_command = 'false'`)
-  await crash(west)
+  const sites = [stack.pair.primary, stack.pair.standby]
+  const isSwapped = (await stack.pair.primary.query('select where pg_is_in_recovery()')).length > 0
+  const [old, promoted] = (isSwapped ? sites.reverse() : sites) as [PairSite, PairSite]
+  await old.query(`alter system set restore_command = 'false'`)
+  await crash(old)
   await awaitUnattendedResult(await startFailover({ mode: 'unplanned', acceptLoss: true }))
-  await recycleWal(east)
-  expect(await rebuildStandby(east, west)).toMatchObject({
+  await recycleWal(promoted)
+  expect(await rebuildStandby(promoted, old)).toMatchObject({
     method: 'reclone',
-    methodReason: expect.stringContaining('neither east nor its archive has the WAL segment'),
+    methodReason: expect.stringContaining(`neither ${promoted.name} nor its archive has the WAL segment`),
   })
 })

@@ -63,18 +63,26 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
     }
   }
   const getMethod = (): 'rewind' | 'reclone' => (methodReason === undefined ? 'rewind' : 'reclone')
-  const rebuilt = await steps.required('rebuildStandby', rewindOrClone, getMethod, EXPENSIVE_STEP)
-
-  // Whether a `restore_command` delivers all WAL since the rewind shows only in the replay.
   const awaitStream = () => awaitStreaming(job, { site, primary }, fromHost)
-  const tolerateGoneWal = (error: unknown) => {
+
+  // Only the replay shows whether a `restore_command` delivers all WAL since the rewind.
+  let isWalGone = false
+  const noteGoneWal = (error: unknown): undefined => {
     const { reason, details } = rootFailure(error)
     if (!details.isWalGone || methodReason !== undefined) throw error
     methodReason = reason
+    isWalGone = true
   }
-  if (!(await steps.required(['awaitStreaming', site], () => awaitStream().catch(tolerateGoneWal)))) {
+  let rebuilt = await steps.required(
+    'rebuildStandby',
+    () => rewindOrClone().catch(noteGoneWal),
+    getMethod,
+    EXPENSIVE_STEP,
+  )
+  if (!isWalGone) await steps.required(['awaitStreaming', site], () => awaitStream().catch(noteGoneWal))
+  if (isWalGone) {
     await fenceStandbySite(job)
-    await steps.required('rebuildStandby', clone, getMethod, EXPENSIVE_STEP)
+    rebuilt = await steps.required('rebuildStandby', clone, getMethod, EXPENSIVE_STEP)
     await steps.required(['awaitStreaming', site], awaitStream)
   }
   await recordEvidence(plan, site, toHost)

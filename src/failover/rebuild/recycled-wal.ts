@@ -93,12 +93,15 @@ export async function provideRecycledWal(request: RebuildRequest, dir: string, a
 }
 
 /**
- * Returns the next segment that a standby needs, if neither it, the primary nor its `restore_command` has that segment.
- * Such a standby can never stream. Must run on the standby's host.
+ * Checks that a standby, the primary or the standby's `restore_command` has the next segment that it needs. Otherwise it
+ * can never stream. Must run on the standby's host.
+ *
+ * @returns A clause that names the missing segment, or undefined.
  */
-export async function findUnavailableSegment(site: Site, primary: Site): Promise<string | undefined> {
+export async function findGoneWal(site: Site, primary: Site): Promise<string | undefined> {
   const [next] = (await listRecycledSegments({ site, primary }, site.dataDir)).missing
-  return next !== undefined && (await probeRestoreCommand(site, next)) === 'missing' ? next : undefined
+  if (next === undefined || (await probeRestoreCommand(site, next)) !== 'missing') return undefined
+  return `neither ${primary.name} nor its archive has the WAL segment ${next}`
 }
 
 async function listRecycledSegments({ site, primary }: Pick<RebuildRequest, 'site' | 'primary'>, dir: string) {
