@@ -114,7 +114,7 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     expect(await repair('clicks_3')).toContain('created public.clicks_3 with 100 rows')
 
     const { code, stderr } = await site.cli('restore', 'orders', '--table', 'contcts')
-    expect([code, stderr]).toEqual([1, expect.stringMatching(/nor its WAL since .* "contcts".*mean "contacts"/s)])
+    expect([code, stderr]).toEqual([6, expect.stringMatching(/nor its WAL since .* "contcts".*mean "contacts"/s)])
   })
 
   it('puts the values of a dropped column into a side table', async () => {
