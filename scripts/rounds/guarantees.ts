@@ -76,9 +76,9 @@ export async function assertSinglePrimary(primary: PairSite, standby: PairSite):
 }
 
 /** Throws if the site has an inactive replication slot, which would retain WAL until the disk is full. */
-export async function assertNoInactiveSlots(site: PairSite): Promise<void> {
+export async function assertNoInactiveSlots(site: PairSite, except = ''): Promise<void> {
   const slots = await site.query(
-    'select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null',
+    `select slot_name, restart_lsn from pg_replication_slots where not active and restart_lsn is not null and slot_name <> '${except}'`,
   )
   if (slots.length > 0) throw new Error(`inactive slots on ${site.name} retain WAL: ${JSON.stringify(slots)}`)
 }

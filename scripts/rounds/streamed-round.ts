@@ -7,6 +7,7 @@ import type { FailoverReport, StandbyReport } from '../../src/contract/failover.
 import type { RestoreReport } from '../../src/contract/results.ts'
 import type { RecoveryWindows } from '../../src/core/wal/pitr-plan.ts'
 import { queryColumn } from '../../src/postgres/connection/client.ts'
+import { findWalStream } from '../../src/temporal/wal-streams.ts'
 import { run } from '../../src/util/process/run.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { awaitUnattendedResult, readWrittenIds } from '../quickstart/session.ts'
@@ -64,7 +65,9 @@ export async function runStreamedRound(session: RoundsSession, options: RoundOpt
   await session.writer?.stop()
 
   await assertSinglePrimary(session.primary, session.standby)
-  for (const site of [session.primary, session.standby]) await assertNoInactiveSlots(site)
+  // The receiver advances its slot with SQL, so that slot is never active.
+  await assertNoInactiveSlots(session.primary, findWalStream(session.stack.config, 'shop')?.slot)
+  await assertNoInactiveSlots(session.standby)
   await assertNoGap(session)
   for (const moment of moments) await assertMomentMatchesLog(session, moment, lostIds)
   return switches
