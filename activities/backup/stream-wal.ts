@@ -147,7 +147,7 @@ async function superviseConnection({ services, stream, isObsolete, patience, onS
     callbacks.onStored(position)
   }
   const streaming = (async () => {
-    const archive = await openArchive(services, source)
+    const archive = await openStreamedArchive(services, source)
     const { pointInTime } = await services.driver(source)
     await pointInTime?.streamWal?.({ ...callbacks, archive, slot, signal: ended.signal, onStored, onTransfer })
   })()
@@ -171,7 +171,8 @@ async function superviseConnection({ services, stream, isObsolete, patience, onS
   }
 }
 
-async function openArchive({ config, store }: Services, source: string) {
+/** Opens the archive of a source that streams its WAL, for writing. */
+export async function openStreamedArchive({ config, store }: Pick<Services, 'config' | 'store'>, source: string) {
   const archive = getTraits(getSourceConfig(config, source)).streamedArchive ?? ''
   const { repository, compressionLevel } = getConfigEntry('archive', config.archives, archive)
   return {

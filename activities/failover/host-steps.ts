@@ -41,6 +41,7 @@ import {
   withSite,
 } from '../../src/failover/site.ts'
 import { isAccessiblePath } from '../../src/util/filesystem/missing-files.ts'
+import { archiveMissedWal } from './archive-missed-wal.ts'
 import { isAcceptingWrites, requireSiteDown, signsOfLife } from './dns-and-probes.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import { createRebuildActivities } from './rebuild-standby.ts'
@@ -160,11 +161,13 @@ const HOST_STEPS = {
    * Copies the unarchived WAL segments of the old primary to the WAL archive, after the failover has stopped it from
    * accepting writes.
    */
-  async drainArchive(
-    { services, group, site }: SiteJob,
-    options: DrainOptions & { rejoined?: { oldestUnarchived?: string } },
-  ) {
+  async drainArchive(job: SiteJob, options: DrainOptions & { rejoined?: { oldestUnarchived?: string } }) {
+    const { services, group, site } = job
+    // Before a promotion, clients would wait for the repository.
+    const missed = options.arrived ? await archiveMissedWal(job) : undefined
     const push = createWalCommands(services.config, group, site)?.push ?? (await readArchiveCommand(site))
+    if (!push && missed !== undefined)
+      return { reachable: true, segments: missed, detail: `${plural(missed, 'WAL segment')} archived` }
     const detail = site.streamSlots?.length ? 'none, because its WAL is streamed' : 'the failover group has no archive'
     if (!push) return { reachable: false, segments: 0, detail }
     if (options.rejoined) {

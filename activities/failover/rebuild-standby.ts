@@ -48,6 +48,7 @@ import {
   type SiteServices,
   type SiteWalCommands,
 } from './resolve-site.ts'
+import { archiveMissedWal } from './archive-missed-wal.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 import { isPatroni } from '../../src/failover/patroni/cluster.ts'
 import { joinCluster } from '../../src/failover/patroni/join.ts'
@@ -120,7 +121,10 @@ const REBUILD_STEPS = {
     const primary = await getSite(input.primary)
     const fork = await findExportStart(site, primary)
     if (!fork) return { known: true, ...EMPTY_EXPORT }
-    const warning = await archivePendingWal(site, archive, fork)
+    const warning = await archivePendingWal(job, archive, fork).then(
+      () => undefined,
+      (error: unknown) => `Cannot archive the last WAL of ${site.name}: ${messageOf(error)}`,
+    )
     const sink = await createLostWritesSink(job, fork.lsn)
 
     // The site usually has all of that WAL, so an unreadable archive counts as an empty one.
@@ -231,20 +235,19 @@ async function findExportStart(site: Site, primary: Site): Promise<DivergencePoi
 
 /**
  * Archives a stopped site's unarchived WAL segments before a rebuild deletes them. A host that was unreachable during
- * the failover may have such segments. Returns a warning if archiving fails.
+ * the failover may have such segments.
  */
 async function archivePendingWal(
-  site: Site,
+  job: SiteJob,
   archive: SiteWalCommands | undefined,
   fork: DivergencePoint,
-): Promise<string | undefined> {
-  if ((await listSitePids(site)).length > 0) return undefined
+): Promise<void> {
+  const { site } = job
+  if ((await listSitePids(site)).length > 0) return
+  const known = isDivergenceKnown(fork) ? fork : undefined
+  if (known) await archiveMissedWal(job, known.lsn)
   const push = archive?.push ?? (await readArchiveCommand(site).catch(() => undefined))
-  if (!push) return undefined
-  return archiveReadyFiles(site, push, isDivergenceKnown(fork) ? fork : undefined).then(
-    () => undefined,
-    (error: unknown) => `Cannot archive the last WAL of ${site.name}: ${messageOf(error)}`,
-  )
+  if (push) await archiveReadyFiles(site, push, known)
 }
 
 function toLostWrites(report: LostWritesReport): LostWrites {

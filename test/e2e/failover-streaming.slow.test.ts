@@ -85,9 +85,26 @@ test('a drill of the failover passes', { timeout: 600_000 }, async () => {
   expect(await drill.result()).toMatchObject({ verdict: 'passed', cleanup: { ok: true } })
 })
 
-test('a planned switch moves the slot to the new primary', { timeout: 400_000 }, async () => {
+async function listGaps() {
+  const { sources } = JSON.parse((await holdfast(cli('status', '--window', '--json'))).stdout)
+  return (sources.find(({ source }: { source: string }) => source === 'shop').window as RecoveryWindows).gaps
+}
+
+test('a planned switch moves the slot, and leaves no gap if the receiver lags', { timeout: 400_000 }, async () => {
   const { primary: east, standby: west } = stack.pair
+  const hba = join(east.config.dataDir, 'pg_hba.conf')
+  const rules = await readFile(hba, 'utf8')
+  await writeFile(hba, `host replication postgres all reject\n${rules}`)
+  await east.query(
+    `select pg_reload_conf(), pg_terminate_backend(pid) from pg_stat_replication where usename = 'postgres'`,
+  )
+  for (let count = 0; count < 4; count++)
+    await east.query(`select pg_logical_emit_message(true, 'test', ''); select pg_switch_wal(); checkpoint`)
   await awaitUnattendedResult(await startFailover({ mode: 'planned' }))
+  await writeFile(hba, rules)
+  await east.query('select pg_reload_conf()')
+  await answer(cli('backup', 'shop', '--kind', 'full'))
+  expect(await listGaps()).toEqual([])
   expect({ east: await hasSlot(east), west: await hasSlot(west) }).toEqual({ east: false, west: true })
 })
 
@@ -121,9 +138,7 @@ test('an unplanned failover leaves no gap if the receiver is late, and takes dum
   expect(failback.next).toContain('holdfast standby rebuild shop')
 
   await answer(cli('backup', 'shop', '--kind', 'full'))
-  const { sources } = JSON.parse((await holdfast(cli('status', '--json'))).stdout)
-  const { window } = sources.find(({ source }: { source: string }) => source === 'shop') as { window: RecoveryWindows }
-  expect(window.gaps).toEqual([])
+  expect(await listGaps()).toEqual([])
 })
 
 /** Makes the primary store its WAL, and then recycle it. */

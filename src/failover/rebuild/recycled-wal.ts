@@ -127,7 +127,7 @@ async function listRecycledSegments({ site, primary }: Pick<RebuildRequest, 'sit
 }
 
 /** Returns the primary's timeline with its history, its WAL files, and the position from which the slot keeps them. */
-async function readPrimaryWal(client: Client, slot: string) {
+export async function readPrimaryWal(client: Client, slot: string) {
   const { timeline } = await readPosition(client)
   const historySql = `select pg_read_file('pg_wal/' || $1)`
   const heldSql = `select coalesce(max(r.restart_lsn), pg_current_wal_lsn())::text from pg_replication_slots r where r.slot_name = $1`
