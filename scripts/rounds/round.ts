@@ -49,7 +49,9 @@ export interface RoundReport {
  */
 export async function runRound(session: RoundsSession, { round, random, pauseMs }: RoundOptions): Promise<RoundReport> {
   const { primary: home, standby: other } = session
-  const backups = await beginRound(session, { round, random, pauseMs })
+  await beginRound(session, { round, random, pauseMs })
+  const backups = await startSlowBackups(session, round)
+  await generateWalTraffic(home, random)
 
   const failureMode = round % 2 === 1 ? 'planned' : random(2) === 0 ? 'killed' : 'killed with WAL loss'
   const failover = await measureSwitch(session, () => failOver(session, round, failureMode))
@@ -81,8 +83,8 @@ export async function runRound(session: RoundsSession, { round, random, pauseMs 
   return { round, failureMode, ...outages, failbackMethod, acknowledged, backup }
 }
 
-/** Starts the writer with an empty table, and the slow backups, which it returns. */
-export async function beginRound(session: RoundsSession, { round, random, pauseMs }: RoundOptions) {
+/** Starts the writer with an empty table, and checks that the group is ready. */
+export async function beginRound(session: RoundsSession, { round, pauseMs }: RoundOptions): Promise<void> {
   const { stack, pooler, primary } = session
   await primary.query('truncate writes')
   session.writerLog = join(stack.dir, `writer-${round}.log`)
@@ -92,9 +94,6 @@ export async function beginRound(session: RoundsSession, { round, random, pauseM
     pooler: { host: pooler.address, port: pooler.port },
   })
   await assertReady(session)
-  const backups = await startSlowBackups(session, round)
-  await generateWalTraffic(primary, random)
-  return backups
 }
 
 /**

@@ -19,6 +19,7 @@ import { type ClientOutage, measureSwitch } from './measure-switch.ts'
 import type { Random } from './random.ts'
 import { assertNoClientErrors, beginRound, type RoundOptions, runApproved, startApproved } from './round.ts'
 import type { RoundsSession } from './setup.ts'
+import { startSlowBackups } from './slow-backups.ts'
 import { generateWalTraffic } from './traffic.ts'
 
 /** The goal for the age of the oldest acknowledged commit that a crash loses. */
@@ -43,31 +44,34 @@ export interface StreamedSwitch {
 /** Runs one round. Throws if a guarantee is violated. */
 export async function runStreamedRound(session: RoundsSession, options: RoundOptions): Promise<StreamedSwitch[]> {
   const { round, random } = options
-  const backups = await beginRound(session, options)
+  await beginRound(session, options)
+  // On two cores, these backups leave the receiver far behind.
+  const backups = round % 10 === 1 ? await startSlowBackups(session, round) : undefined
   const lostIds = new Set<number>()
   const switches: StreamedSwitch[] = []
   const moments: number[] = []
   for (const isReturn of [false, true]) {
-    // The standby has every commit up to this moment, so it precedes the fork.
-    const since = Date.now()
-    await generateWalTraffic(session.primary, random)
-    await awaitWrites(session.writerLog, since, 20)
-    moments.push(since + random(Date.now() - since))
-    await awaitReplay(session)
-
     const mode = round % 2 === 1 ? 'planned' : chooseCrash(round, isReturn, random)
+    const since = Date.now()
+    await awaitWrites(session.writerLog, since, 200)
+    moments.push(since + random(Date.now() - since))
+
+    // A planned switch meets a receiver with a backlog. The goal for a crash assumes that it keeps up.
+    if (mode === 'planned') await generateWalTraffic(session.primary, random)
+    else await awaitReplicas(session)
     const lagSeconds = mode !== 'killed, standby cut off' ? 0 : round === 2 ? 60 : 3 + random(10)
     const result = await switchOnce(session, { round, isReturn, mode, lagSeconds, random }, lostIds)
     session.say(`round ${round}: ${formatSwitch(result)}`)
     switches.push(result)
   }
-  await backups.end()
+  await backups?.end()
   await session.writer?.stop()
 
   await assertSinglePrimary(session.primary, session.standby)
   // The receiver advances its slot with SQL, so that slot is never active.
   await assertNoInactiveSlots(session.primary, findWalStream(session.stack.config, 'shop')?.slot)
   await assertNoInactiveSlots(session.standby)
+  await awaitReplicas(session)
   await assertNoGap(session)
   for (const moment of moments) await assertMomentMatchesLog(session, moment, lostIds)
   return switches
@@ -79,10 +83,11 @@ function chooseCrash(round: number, isReturn: boolean, random: Random): Crash {
   return random(2) === 0 ? 'killed' : 'killed, standby cut off'
 }
 
-async function awaitReplay({ primary, standby }: RoundsSession): Promise<void> {
+/** Waits until the standby and the receiver have every commit so far. */
+async function awaitReplicas({ primary }: RoundsSession): Promise<void> {
   const [row] = await primary.query('select pg_current_wal_flush_lsn() as lsn')
-  const sql = `select where pg_last_wal_replay_lsn() >= '${row?.['lsn']}'`
-  await until(async () => (await standby.query(sql)).length > 0, { timeoutMs: 120_000, label: 'the standby' })
+  const sql = `select from pg_stat_replication where write_lsn >= '${row?.['lsn']}'`
+  await until(async () => (await primary.query(sql)).length >= 2, { timeoutMs: 180_000, label: 'the replicas' })
 }
 
 interface SwitchOptions extends Pick<StreamedSwitch, 'mode' | 'lagSeconds'>, Pick<RoundOptions, 'round' | 'random'> {
@@ -121,12 +126,12 @@ async function switchOnce(session: RoundsSession, options: SwitchOptions, lostId
 }
 
 /** Returns the time of the crash, in epoch milliseconds. */
-async function crashAndFailOver(session: RoundsSession, { round, mode, lagSeconds, random }: SwitchOptions) {
+async function crashAndFailOver(session: RoundsSession, { round, mode, lagSeconds }: SwitchOptions) {
   const { primary, standby, stack, writerLog } = session
   if (lagSeconds > 0) {
     await standby.query("alter system set primary_conninfo = 'host=127.0.0.9 port=1'")
     await standby.query('select pg_reload_conf()')
-    await Promise.all([generateWalTraffic(primary, random), delay(lagSeconds * 1000)])
+    await delay(lagSeconds * 1000)
   }
   await primary.supervise('mask')
   const input = { mode: 'unplanned', acceptLoss: true }
