@@ -6,6 +6,9 @@ import { CONTROL_QUEUE, LIVENESS_PROBE } from '../src/contract/queues-and-roles.
 import { messageOf } from '../src/core/errors.ts'
 import { logger } from '../src/util/logging/logger.ts'
 import { withShortConnection } from '../src/util/network/temporal-connection.ts'
+import { APPLIED_CONFIG } from '../src/temporal/applied-config.ts'
+import { renewNotices } from '../src/temporal/notices.ts'
+import { renewStoredValue } from '../src/temporal/stored-values.ts'
 import { inspectPrograms, publishWorkerPrograms } from '../src/temporal/worker-programs.ts'
 
 const log = logger('worker')
@@ -55,6 +58,15 @@ export function keepLivenessProbe(config: Config, signal: AbortSignal): Promise<
   })
 }
 
+/** Far below the shortest retention of a Temporal namespace, which is a day. */
+const RENEWAL_INTERVAL_MS = 3_600_000
+
+/** Keeps the stored values that nothing else would write again, until `signal` aborts. */
+export const keepStoredValues = (client: Client, signal: AbortSignal): Promise<void> =>
+  repeat('renew the stored values', RENEWAL_INTERVAL_MS, signal, () =>
+    Promise.all([renewNotices(client), renewStoredValue(client, APPLIED_CONFIG)]),
+  )
+
 /** How soon the status learns that a program was installed or removed. */
 const PROGRAM_INTERVAL_MS = 60_000
 
@@ -74,7 +86,7 @@ export function keepProgramsPublished(
     if (!isData && hosts.length === 0) return
     const programs = await inspectPrograms(getConfig(), { isData, hosts })
 
-    // A worker may lack the right to change the namespace, and needs no quick retry.
+    // A failure needs no quick retry.
     await client
       .withDeadline(Date.now() + CALL_TIMEOUT_MS, () => publishWorkerPrograms(client, programs))
       .catch((error: unknown) => log.debug({ error: messageOf(error) }, 'cannot publish the list of its programs'))

@@ -6,7 +6,7 @@ import { redact } from '../src/util/logging/redaction.ts'
 import { discoverDatabases } from '../src/config/discovery/discover-databases.ts'
 import { createFirstBackupQueue, type FirstBackupOptions } from '../src/temporal/first-backups.ts'
 import { listRecoveryPoints } from '../src/monitoring/status/list-points.ts'
-import { readNotices, writeNotice } from '../src/temporal/notices.ts'
+import { reportProblem } from '../src/temporal/notices.ts'
 import { openServices } from './services.ts'
 
 /**
@@ -16,9 +16,7 @@ import { openServices } from './services.ts'
 export async function runDiscovery(client: Client, previous: Config, isReadDue = true): Promise<Config> {
   const services = openServices({ ...previous, sources: listWrittenSources(previous) })
   const { config, problems } = await discoverDatabases(previous, services, isReadDue).finally(services.close)
-  const notice = redact(problems.join('; '))
-  if (notice !== ((await readNotices(client)).discoveryFailed ?? ''))
-    await writeNotice(client, 'discoveryFailed', notice)
+  await reportProblem(client, 'discoveryFailed', redact(problems.join('; ')))
   return config
 }
 

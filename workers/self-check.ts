@@ -14,7 +14,7 @@ import { send } from '../src/monitoring/notify/send.ts'
 import { formatDiskProblem, inspectDisk, inspectDisks } from '../src/monitoring/status/disks.ts'
 import type { EmbeddedServer } from '../src/temporal/embedded-server.ts'
 import { findStall, MAX_STALL_MS } from '../src/temporal/liveness.ts'
-import { readNotices, writeNotice } from '../src/temporal/notices.ts'
+import { updateProblem } from '../src/temporal/notices.ts'
 import { listMissingSchedules, NOTIFY_SCHEDULE_ID } from '../src/temporal/schedules.ts'
 import { withNewClient } from './background-tasks.ts'
 
@@ -64,7 +64,7 @@ export function createSelfCheck({
     const findProblem = async (client: Client) => {
       const since = await findStall(client, now())
       if (since) return `It answers, but has run nothing since ${since}`
-      if (notice !== ((await readNotices(client)).stateDiskLow ?? '')) await writeNotice(client, 'stateDiskLow', notice)
+      await updateProblem(client, 'stateDiskLow', notice)
       return undefined
     }
     const isDeciding = failures + 1 === FAILURES_UNTIL_ALARM || (failures + 1) % FAILURES_UNTIL_RESTART === 0

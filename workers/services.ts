@@ -47,7 +47,7 @@ import { openStore } from '../src/repository/stores/open.ts'
 import type { Store } from '../src/repository/stores/store.ts'
 import { addRetiredSource, type RetiredSource, retiredSourceError } from '../src/config/discovery/retired-sources.ts'
 import { openWalArchive } from '../src/config/select-readable-replica.ts'
-import { mayHaveLostPauses, readNotices } from '../src/temporal/notices.ts'
+import { mayHaveLostPauses } from '../src/temporal/notices.ts'
 import { listGroupServers, pointToServer } from '../src/config/nodes.ts'
 import { findSourceGroup } from '../src/config/sites.ts'
 import { locateRepository } from '../src/repository/stores/registry.ts'
@@ -61,7 +61,7 @@ export interface WiredServices extends Services {
 export const createServices = (config: Config, client: Client): WiredServices => ({
   ...openServices(config, client),
   client,
-  mayHaveLostPauses: async () => mayHaveLostPauses(await readNotices(client)),
+  mayHaveLostPauses: () => mayHaveLostPauses(client),
 })
 
 /**

@@ -23,7 +23,7 @@ import {
   saveSeenTakeover,
   swapServers,
 } from '../src/temporal/control-plane.ts'
-import { readNotices, writeNotice, writeOwnership } from '../src/temporal/notices.ts'
+import { readNotice, updateProblem, writeOwnership } from '../src/temporal/notices.ts'
 import { deleteActiveSchedules, NOTIFY_SCHEDULE_ID } from '../src/temporal/schedules.ts'
 import { listAnnouncements } from './announce.ts'
 import { repeat } from './background-tasks.ts'
@@ -132,7 +132,7 @@ async function stopControlPlane(server: Config['temporal'], takeover: Takeover, 
     if (id === NOTIFY_SCHEDULE_ID) void announce(getConfig(), summary)
   }
   const stop = async (client: Client) => {
-    const { stateCreatedAt } = await readNotices(client)
+    const stateCreatedAt = await readNotice(client, 'stateCreatedAt')
     // The server is still starting.
     if (isEmbedded && !stateCreatedAt) return
     if (wasMadeByLostState(takeover, server, stateCreatedAt))
@@ -176,10 +176,9 @@ function createIdleServerReporter() {
     if (failingSince !== undefined && Date.now() - failingSince < IDLE_FAILURE_MS) return
     const state = `${inUse.address} ${problem === undefined}`
     if (state === reported) return
-    await withShortConnection(inUse, TEMPORAL_INTERVAL_MS, async (client) => {
-      if (problem !== undefined || (await readNotices(client)).standbyUnreachable)
-        await writeNotice(client, 'standbyUnreachable', problem ?? '')
-    })
+    await withShortConnection(inUse, TEMPORAL_INTERVAL_MS, (client) =>
+      updateProblem(client, 'standbyUnreachable', problem ?? ''),
+    )
     reported = state
   }
 }

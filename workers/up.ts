@@ -21,12 +21,20 @@ import {
   DISCOVERY_INTERVAL_MS,
   loadInventories,
 } from '../src/config/discovery/load-inventories.ts'
+import { recordAppliedConfig } from '../src/temporal/applied-config.ts'
 import { syncDatabaseSchedules } from '../src/temporal/database-schedules.ts'
-import { readNotices, writeNotice } from '../src/temporal/notices.ts'
+import { readNotice, updateProblem, writeNotice } from '../src/temporal/notices.ts'
 import { toFailure } from '../src/temporal/runs/convert-failure.ts'
 import { planSchedules, reconcileSchedules } from '../src/temporal/schedules.ts'
+import { requireSameServer } from './follow-config.ts'
 import { announceFailure } from './announce.ts'
-import { ignoreOutputErrors, keepLivenessProbe, repeat, keepProgramsPublished } from './background-tasks.ts'
+import {
+  ignoreOutputErrors,
+  keepLivenessProbe,
+  keepStoredValues,
+  repeat,
+  keepProgramsPublished,
+} from './background-tasks.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { listLocalRoles } from './local-roles.ts'
 import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
@@ -116,7 +124,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
 
   ignoreOutputErrors()
   installRuntime()
-  const worker = await startWorker(config, await listLocalRoles(config, report))
+  const worker = await startWorker(config, await listLocalRoles(config, report), { definesConfig: true })
   cleanups.push(worker.stop)
   signal.throwIfAborted()
 
@@ -130,9 +138,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   signal.throwIfAborted()
   const installation = { config, temporal, worker, page, listProblems, configNotice: '' }
   shutdown.getConfig = getConfig
-  await (rejection
-    ? recordRejection(installation, options, rejection)
-    : recordAppliedConfig(installation, options, text))
+  await (rejection ? recordRejection(installation, options, rejection) : recordValidFile(installation, options, text))
 
   // The file, the servers and a restart of Temporal all change the schedules, one change at a time.
   const changing = createSemaphore(1)
@@ -192,6 +198,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   )
   void removeOrphanedTempDirs()
   void keepProgramsPublished(worker, signal)
+  void keepStoredValues(client, signal)
   void watchTakeovers({ getConfig, stateDir, isControl: true, isEmbedded: true, signal, report })
   void stateChecked.promise.then(() => repeat('discover databases', DISCOVERY_INTERVAL_MS, signal, discover))
 
@@ -207,12 +214,13 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
   await Promise.race([stopped, announced.then(() => stopped), applying, worker.ended, temporal.ended])
 }
 
-/** Writes the schedules and the notice about the configuration file to Temporal. Throws if Temporal does not answer. */
+/** Writes the schedules, the digests and the notice of the configuration to Temporal. Throws if Temporal does not answer. */
 async function publishConfig(
   { temporal: { client }, config, configNotice }: Installation,
   options: UpOptions,
 ): Promise<void> {
-  await writeNotice(client, 'configRejected', configNotice)
+  await updateProblem(client, 'configRejected', configNotice)
+  await recordAppliedConfig(client, config)
   if (!options.hasSchedules) return
   await reconcileSchedules(client, config, { dryRun: false }).catch((error: unknown) => {
     // Another attempt would get the same refusal. The SDK throws a TypeError for a schedule that Temporal rejects.
@@ -266,16 +274,17 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
   const { temporal } = installation
   try {
     const { config, text } = await loadConfigVersion(configFile)
-    requireSameServer(installation.config, config)
     refuseStandby(config)
+    requireSameServer(installation.config, config, 'holdfast up')
     await applyConfig(installation, await loadInventories(config, { known: installation.config }), report)
-    await recordAppliedConfig(installation, options, text)
+    await recordValidFile(installation, options, text)
   } catch (error) {
     await recordRejection(installation, options, error)
     return false
   }
   const { config } = installation
   try {
+    await recordAppliedConfig(temporal.client, config)
     if (hasSchedules) await reconcileSchedules(temporal.client, config, { dryRun: false })
     const schedules = hasSchedules ? `, ${plural(planSchedules(config).length, 'schedule')}` : ''
     report(`Reloaded ${configFile}: ${plural(Object.keys(config.sources).length, 'source')}${schedules}`)
@@ -291,7 +300,7 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
  * Keeps the text of the configuration for the next start, and clears an earlier rejection from the status. Never
  * throws.
  */
-async function recordAppliedConfig(
+async function recordValidFile(
   installation: Installation,
   { configFile, stateDir, report }: UpOptions,
   text: string,
@@ -310,17 +319,9 @@ async function recordRejection(installation: Installation, { report }: UpOptions
 
 async function setConfigNotice(installation: Installation, text: string, report: UpOptions['report']): Promise<void> {
   installation.configNotice = text
-  await writeNotice(installation.temporal.client, 'configRejected', text).catch((error: unknown) =>
+  await updateProblem(installation.temporal.client, 'configRejected', text).catch((error: unknown) =>
     report(describeFailure('Cannot update the status', error)),
   )
-}
-
-function requireSameServer({ temporal: before }: Config, { temporal: after }: Config): void {
-  if (before.address === after.address && before.namespace === after.namespace) return
-  throw errors.configInvalid('temporal.address and temporal.namespace cannot change while holdfast up runs', {
-    object: 'temporal',
-    next: 'undo that change, or restart holdfast up',
-  })
 }
 
 function refuseStandby({ temporal }: Config): void {
@@ -353,7 +354,7 @@ async function checkForLostState(
   damage: string | undefined,
   report: UpOptions['report'],
 ): Promise<void> {
-  if ((await readNotices(temporal.client)).stateLost !== undefined) return
+  if ((await readNotice(temporal.client, 'stateLost')) !== undefined) return
   const services = openServices(config)
   const notice = await describeLostState(services, config, temporal.stateFile, damage).finally(() => services.close())
   if (notice) report(notice)

@@ -21,6 +21,8 @@ import { createReplicationActivities } from '../activities/replicas/replicate.ts
 import { createCopyBackActivities } from '../activities/restore/copy-back.ts'
 import { createInstanceActivities, startCleanupTimer, startInstanceExpiry } from '../activities/restore/instances.ts'
 import { runScope, suggestUndeleteOnce } from '../activities/runtime/hidden-objects.ts'
+import { guardActivity } from '../activities/runtime/config-guard.ts'
+import { listUnappliedParts } from '../src/temporal/applied-config.ts'
 import { ErrorInterceptor } from '../activities/runtime/error-interceptor.ts'
 import { type AuditActivities, createAuditActivities, startAuditCatchUp } from '../activities/runtime/audit-log.ts'
 import { limitRetriesOnSilence } from '../activities/runtime/silent-repository.ts'
@@ -68,7 +70,7 @@ import { describeSandboxProblem, formatSandboxSuffix } from '../src/temporal/tas
 import {
   connectionSettings,
   missingNamespace,
-  temporalUnreachableError,
+  explainFailedConnection,
 } from '../src/util/network/temporal-connection.ts'
 import {
   findRetiredSource,
@@ -136,7 +138,7 @@ const LONG_ACTIVITY_LIMITS = { data: 2, host: 4, restores: 2 }
 const BULK_TASK_LIMIT = 8
 const LEFTOVER_INTERVAL_MS = 10_000
 /** Identifies this process among the pollers of a task queue. Containers repeat both process IDs and host names. */
-const PROCESS_IDENTITY = `${process.pid}@${hostname()}/${randomBytes(4).toString('hex')}`
+export const PROCESS_IDENTITY = `${process.pid}@${hostname()}/${randomBytes(4).toString('hex')}`
 
 /**
  * Parses a list of roles such as `control,data,host:db1`.
@@ -157,17 +159,22 @@ export function parseRoles(text: string): WorkerRoles {
   return roles
 }
 
+interface StartOptions {
+  /** Fails the start if it resolves before the connection is open, so that the worker never polls a replaced server. */
+  abandoned?: Promise<unknown>
+  /** True if this process applies its configuration itself, so that it cannot differ from the applied one. */
+  definesConfig?: boolean
+}
+
 /**
  * Connects to Temporal and starts polling the task queues of the given roles.
  *
- * @param abandoned - Fails the start if it resolves before the connection is open, so that the worker never polls a
- *   replaced server.
  * @throws INPUT_INVALID if no role is given.
  */
 export async function startWorker(
   config: Config,
   roles: WorkerRoles,
-  abandoned?: Promise<unknown>,
+  { abandoned, definesConfig }: StartOptions = {},
 ): Promise<RunningWorker> {
   const settings = connectionSettings(config.temporal.address, config.temporal.standby)
   // A worker must start even if the probe fails. Each later use of the sandbox then repeats the probe, and reports its
@@ -180,7 +187,7 @@ export async function startWorker(
   const connection = await connectWorker(settings, { abandoned, isPatient: hasSite(config, roles) }).catch(
     async (error: unknown) => {
       await stopGroupWatch()
-      throw temporalUnreachableError(config.temporal.address, error, config.temporal.standby)
+      throw await explainFailedConnection(config.temporal, error)
     },
   )
   const client = new Client({ connection, namespace: config.temporal.namespace })
@@ -196,7 +203,10 @@ export async function startWorker(
   }
   const tracing = await openTracing()
   const openGeneration = async (services: WiredServices, { data }: WorkerRoles) =>
-    createGeneration(services, data ? await openScratchDisks(services) : new Map())
+    createGeneration(
+      definesConfig ? services : addConfigCheck(services),
+      data ? await openScratchDisks(services) : new Map(),
+    )
   const generations = new ConfigGenerations(await openGeneration(createServices(config, client), roles))
   const dataSlots = createSemaphore(LONG_ACTIVITY_LIMITS.data, LONG_ACTIVITY_LIMITS.restores)
   const workers = new Map<string, { worker: Worker; running: Promise<void> }>()
@@ -279,6 +289,11 @@ export async function startWorker(
     },
   }
 }
+
+const addConfigCheck = (services: WiredServices): WiredServices => ({
+  ...services,
+  listUnappliedParts: (source) => listUnappliedParts(services.client, services.config, source),
+})
 
 /** Creates the activities that never end, and so follow each reload of the configuration. */
 const createLastingActivities = (getServices: () => WiredServices, stopping: AbortSignal) => ({
@@ -452,12 +467,14 @@ async function buildQueueOptions(
   refreshSources: () => Promise<void>,
 ): Promise<WorkerOptions> {
   const delegate = (type: string) => async (argument: never) => {
-    const { input, outage, asOf } = splitRunContext(argument)
+    const call = splitRunContext(argument)
+    const { input, outage, asOf } = call
     const generation = generations.get(identifyRun(Context.current()))
     const source = outage || asOf ? undefined : findRestoredSource(type, input)
     const { services, activities } =
       (source && (await generation.selectRetired(source))) || generation.select(outage, asOf)
-    const activity = async () => activities[role][type]?.(input)
+    const activity = () =>
+      guardActivity(generation.services, call, async (given) => activities[role][type]?.(given as never))
     try {
       return await (role === 'data'
         ? runOnScratchDisk(generation.services, generation.disks, input, activity)

@@ -18,6 +18,7 @@ import { describeMissingRecord } from './lib/audit.ts'
 import { defineWorkflow, runChild, startChildRun } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 import { isWorkerLost, type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
+import { acceptUnappliedConfig } from './lib/run-context.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { type Run, type StepOptions, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
@@ -67,9 +68,11 @@ export const backup = defineWorkflow('backup', {
       yieldsToRestore: isClosingBackup || undefined,
     }
     const { first, others, resolved } = await withinBackupWindow(run, source, () =>
-      withLocks(run, { ...lock, operation: 'backup' }, () => backUpToRepositories(run, input)),
+      withAppliedConfig(run, isScheduledRun() || (wait && kind === 'scheduled'), () =>
+        withLocks(run, { ...lock, operation: 'backup' }, () => backUpToRepositories(run, input)),
+      ),
     )
-    const { isRetentionDue, isVerificationDue, ...point } = first
+    const { isRetentionDue, isVerificationDue, isUnapplied, ...point } = first
     const points = [first, ...others]
     // A restore is waiting for its safety backup, and holds the lock that retention needs.
     const isSafetyBackup = kind === 'pre_restore'
@@ -95,7 +98,7 @@ export const backup = defineWorkflow('backup', {
     // Copies in a replica repository are pruned only by the replication, which first brings their holds up to date.
     const prunable = points.filter(({ repository }) => !repository || resolved.isBackedUpSeparately)
     // The next step of a repair may need the same recovery point again.
-    if (!isSafetyBackup && !isClosingBackup && mayPrune)
+    if (!isSafetyBackup && !isClosingBackup && !isUnapplied && mayPrune)
       for (const { repository } of prunable) pruned.push(...(await applyRetention(run, source, repository)))
     run.degradeIf(point.omissions?.some(isDegrading))
     const storedIn = [
@@ -120,6 +123,7 @@ export const backup = defineWorkflow('backup', {
 type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & {
   isRetentionDue?: boolean
   isVerificationDue?: boolean
+  isUnapplied?: boolean
 }
 
 /**
@@ -289,6 +293,7 @@ async function createRecoveryPoint(
     isVerificationDue,
     lockWarning,
     forkWarning,
+    configWarning,
   } = await step('publish', () => control.publish(manifest, id))
 
   run.notes.push(...(preflight.notes ?? []), ...(stored.note ? [stored.note] : []), ...shrinkNotes)
@@ -296,6 +301,7 @@ async function createRecoveryPoint(
   run.addWarnings([...preflight.warnings, ...stored.warnings])
   run.warn('object-lock', lockWarning)
   run.warn('forked-history', forkWarning)
+  run.warn('unapplied-config', configWarning)
   if (shrink && kind !== 'pre_restore') run.warn('source-shrank', shrinkWarning(source, shrink))
   if (staged)
     await step('removeSnapshot', () =>
@@ -316,6 +322,7 @@ async function createRecoveryPoint(
     parents: unlessEmpty(parents),
     isRetentionDue,
     isVerificationDue,
+    isUnapplied: configWarning !== undefined || undefined,
   }
 }
 
@@ -398,6 +405,32 @@ async function applyRetention(run: Run, source: string, repository: string | und
     else run.warn('step-failed', `retention${formatLocation(repository)}: ${message}`)
     return []
   }
+}
+
+/** How long a scheduled backup waits for a worker with the applied configuration, as during a rolling restart. */
+const CONFIG_WAIT_MS = 30 * 60_000
+/** Longer than a worker keeps the configuration of an idle run, so that the next try gets a reloaded one. */
+const CONFIG_RETRY_MS = 40_000
+
+/**
+ * Runs `body` on workers that have the applied configuration. If there are none, lets another worker take a marked
+ * backup. With `isPatient`, it first waits for such a worker, and holds no lock meanwhile.
+ */
+async function withAppliedConfig<T>(run: Run, isPatient: boolean, body: () => Promise<T>): Promise<T> {
+  let deadline: number | undefined
+  while (true) {
+    try {
+      return await body()
+    } catch (error) {
+      const { code, reason } = rootFailure(error)
+      if (code !== 'CONFIG_DIFFERS') throw error
+      deadline ??= Date.now() + (isPatient ? CONFIG_WAIT_MS : 0)
+      if (Date.now() >= deadline) break
+      await run.step('awaitConfig', () => sleep(CONFIG_RETRY_MS), { detail: reason })
+    }
+  }
+  acceptUnappliedConfig()
+  return body()
 }
 
 /**

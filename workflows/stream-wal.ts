@@ -20,7 +20,8 @@ export async function streamWal(stream: WalStream): Promise<void> {
   const { receiveWal } = proxyActivities<WalStreamActivities>({
     taskQueue,
     startToCloseTimeout: '365d',
-    heartbeatTimeout: '10s',
+    // With the retry, a dead receiver is replaced within 30 seconds. An idle one sends a heartbeat every 20.
+    heartbeatTimeout: '28s',
     retry: { initialInterval: '1s', backoffCoefficient: 1 },
     // A receiver that still runs would create the slot again.
     cancellationType: ActivityCancellationType.WAIT_CANCELLATION_COMPLETED,

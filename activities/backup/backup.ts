@@ -107,6 +107,8 @@ interface BackupStepInput extends RecoveryPointRef {
   /** The size of the source in bytes, from the preflight. */
   estimateBytes?: number
   snapshot?: SnapshotHandle
+  /** Set by `guardActivity`. */
+  unappliedConfig?: Manifest['unappliedConfig']
 }
 
 /** The activities of the backup workflow. */
@@ -382,6 +384,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
       note: note ?? output.note,
       versions,
       startedAt,
+      unappliedConfig: input.unappliedConfig,
     }
   })
 }

@@ -17,6 +17,7 @@ import {
 } from '../../src/core/retention/shrink.ts'
 import { checkSize } from '../../src/drivers/check-size.ts'
 import { describeStagedBackup } from '../../src/drivers/staged-backup.ts'
+import { SAME_CONFIG_ADVICE } from '../../src/temporal/applied-config.ts'
 import { readTakeoverNumber } from '../../src/temporal/notices.ts'
 import { isRetentionDue } from '../retention/prune-and-hold-points.ts'
 import { openSourceRepository, type RecoveryPointRef, type Services, getSourceConfig } from '../runtime/services.ts'
@@ -63,6 +64,8 @@ interface Publication {
   lockWarning?: string
   /** Set if the new recovery point is, or may be, outside the current history of its source. */
   forkWarning?: string
+  /** Set instead if the worker's configuration was not the applied one. */
+  configWarning?: string
 }
 
 /** Creates the activities that publish or discard the uploaded data of a backup or import. */
@@ -96,8 +99,8 @@ export function createPublishActivities(services: Services) {
       // backups.
       const points = await (dependsOn.length > 0 ? catalog.listPoints(source) : catalog.listEarlierPoints(source, id))
       const described = describeStagedBackup(id, staged)
-      // An imported backup says nothing about the current size of the source.
-      const threshold = staged.imported ? undefined : parseShrinkThreshold(shrinkThreshold)
+      // An imported backup says nothing about the current size of the source, nor does one of another server.
+      const threshold = staged.imported || staged.unappliedConfig ? undefined : parseShrinkThreshold(shrinkThreshold)
       const measured = { ...described, source, kind, driver, label: staged.reference?.label }
       const guard = await checkSize(catalog, { ...measured, counters: staged.consistency.counters }, points, threshold)
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
@@ -156,6 +159,8 @@ export function createPublishActivities(services: Services) {
 /** Describes the published recovery point `id`, given all recovery points of its source. */
 function describePublished(points: readonly PointSummary[], id: string): Publication {
   const point = points.find((candidate) => candidate.id === id)
+  if (point?.unappliedConfig)
+    return { id, parents: point.parents, configWarning: `${describeFork(point)}. Next: ${SAME_CONFIG_ADVICE}` }
   const fork = point && isRegularBackup(point) ? describeFork(point) : undefined
   const forkWarning =
     fork && `${fork}. Check that the source connects to the current primary: holdfast point list ${point?.source}`

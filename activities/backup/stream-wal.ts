@@ -1,5 +1,6 @@
 /** The activities of the workflow `streamWal`. The receiver outlives reloads, and reports its state by heartbeats. */
 import { hash } from 'node:crypto'
+import { hostname } from 'node:os'
 import { setTimeout as delay } from 'node:timers/promises'
 import { Context } from '@temporalio/activity'
 import { WorkflowExecutionAlreadyStartedError } from '@temporalio/client'
@@ -18,6 +19,8 @@ import { withClient } from '../../src/postgres/connection/client.ts'
 import { dropSlot } from '../../src/postgres/replication/stream-slot.ts'
 import { createVerifier } from '../../src/repository/catalog/signing.ts'
 import { listRecipients, openSigner } from '../../src/repository/key-files.ts'
+import { SAME_CONFIG_ADVICE } from '../../src/temporal/applied-config.ts'
+import { sendSparseHeartbeats } from '../runtime/sparse-heartbeats.ts'
 import { findWalStream } from '../../src/temporal/wal-streams.ts'
 import { redact } from '../../src/util/logging/redaction.ts'
 import { waitAtMost } from '../../src/util/process/output.ts'
@@ -32,6 +35,7 @@ const MIN_BYTES_PER_MS = 64
 /** A transfer that has delayed the stream for this long is reported as slow, before the status takes it for stopped. */
 const SLOW_MS = 30_000
 const SERVER_PROBE_MS = 30_000
+const CONFIG_CHECK_MS = 3_000
 const RETRY_MS = { transient: 2_000, permanent: 15_000, backup: 3_600_000 }
 
 /**
@@ -47,7 +51,6 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
     /** Streams until it is cancelled, and connects again after every failure. */
     async receiveWal(stream: WalStream): Promise<void> {
       const activity = Context.current()
-      const signal = AbortSignal.any([stopping, activity.cancellationSignal])
       const { activeAt, position, failure, serverProblems } = (activity.info.heartbeatDetails ?? {}) as WalStreamState
       const state: WalStreamState = { activeAt, position, failure, serverProblems }
       const publish = (change: WalStreamState) => {
@@ -56,6 +59,11 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         reportProgress(activity, { phase: 'stream WAL', ...Object.assign(state, change) })
       }
       publish({})
+      // While the server is idle, only the times advance.
+      sendSparseHeartbeats(activity, () => {
+        const { activeAt: _, position: { completeAt, ...stored } = {}, ...rest } = state
+        return JSON.stringify([rest, stored, completeAt === undefined])
+      })
 
       const patience = { stallMs: STALL_MS.first }
       const ensureBaseBackup = createGapCheck(getServices, stream.source)
@@ -69,7 +77,15 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
       }
       const onSlotChecked = (warning: string | undefined) => publish({ slotWarning: warning && redact(warning) })
       const onSlow = () => publish({ slowAt: new Date().toISOString() })
-      void watchServer(getServices, stream, signal, (found) => publish({ serverProblems: found }))
+      const ended = new AbortController()
+      const signal = AbortSignal.any([stopping, activity.cancellationSignal, ended.signal])
+      const leaveIfOtherServer = async (services: Services) => {
+        if (!(await hasUnappliedServer(services, stream.source))) return
+        const failure = `the worker on ${hostname()} has another server for ${stream.source} than the applied configuration (${SAME_CONFIG_ADVICE})`
+        publish({ failure })
+        ended.abort()
+      }
+      void watchServer(getServices, stream, signal, leaveIfOtherServer, (found) => publish({ serverProblems: found }))
 
       while (!signal.aborted) {
         const services = getServices()
@@ -77,6 +93,8 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         let pauseMs = RETRY_MS.transient
         try {
           requireStream(services, stream)
+          await leaveIfOtherServer(services)
+          if (signal.aborted) break
           lastServices.set(stream.slot, services)
           await superviseConnection({ services, stream, onStored, onSlotChecked, onSlow, isObsolete, patience })
         } catch (error) {
@@ -86,6 +104,9 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         }
         if (!isObsolete()) await delay(pauseMs, undefined, { signal }).catch(() => {})
       }
+
+      // The next attempt may get a worker with the right server. Until then, a heartbeat carries the reason.
+      if (ended.signal.aborted) await delay(RETRY_MS.transient)
       if (!stopping.aborted) activity.cancellationSignal.throwIfAborted()
       throw ApplicationFailure.create({ message: 'The worker stops streaming', category: 'BENIGN' })
     },
@@ -119,6 +140,16 @@ function requireStream({ config }: Services, { source, slot }: WalStream): void 
   // The WAL of an empty replacement server would hide the end of the lost server's WAL.
   if (getSourceConfig(config, source).awaitingRecovery)
     throw errors.configInvalid(`${source} awaits its recovery`, { next: 'afterwards, remove awaitingRecovery' })
+}
+
+/**
+ * Returns true if the applied configuration names another server, whose archive must not get this one's WAL. Other
+ * differences are no reason to lose WAL, and neither is a Temporal server that does not answer.
+ */
+async function hasUnappliedServer({ client, listUnappliedParts }: Services, source: string): Promise<boolean> {
+  if (!listUnappliedParts) return false
+  const parts = client.withDeadline(Date.now() + CONFIG_CHECK_MS, () => listUnappliedParts(source))
+  return (await parts.catch((): string[] => [])).includes('server')
 }
 
 interface SupervisedStream extends Pick<WalStreamRequest, 'onStored' | 'onSlotChecked'> {
@@ -194,12 +225,15 @@ async function watchServer(
   getServices: () => Services,
   stream: WalStream,
   signal: AbortSignal,
+  checkConfig: (services: Services) => Promise<void>,
   report: (problems: ServerProblem[]) => void,
 ): Promise<void> {
   const { source } = stream
   let lastBackup = { id: '', at: 0 }
   const probe = async (services: Services) => {
     requireStream(services, stream)
+    await checkConfig(services)
+    signal.throwIfAborted()
     const problems = await readServerProblems(services.config, services, source)
     if (signal.aborted) return
     report(problems)

@@ -59,8 +59,8 @@ export class ErrorInterceptor implements ActivityInboundCallsInterceptor {
   }
 }
 
-/** A timeout in Node or in the Temporal client is not a bug. */
+/** A timeout in Node or in the Temporal client is not a bug, and neither is a missing right. */
 function classifyOtherError(error: unknown): string {
   const { code } = toReportedFailure(error)
-  return code === 'PROCESS_TIMEOUT' || code === 'TEMPORAL_UNREACHABLE' ? code : 'UNEXPECTED'
+  return ['PROCESS_TIMEOUT', 'TEMPORAL_UNREACHABLE', 'TEMPORAL_DENIED'].includes(code) ? code : 'UNEXPECTED'
 }

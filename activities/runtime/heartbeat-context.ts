@@ -123,13 +123,22 @@ function sendHeartbeat(activity: Context): void {
   activity.heartbeat({ ...progress, ...estimateCompletion(activity, progress), ...(checkpoint && { checkpoint }) })
 }
 
+const conditions = new WeakMap<Context, () => boolean>()
+
+/** Makes the periodic heartbeats of an activity depend on `isDue`, which is called once a second. */
+export function setHeartbeatCondition(activity: Context, isDue: () => boolean): void {
+  conditions.set(activity, isDue)
+}
+
 /** Sends heartbeats until `body` settles. Nested calls do not start a second timer. */
 async function withHeartbeats<T>(activity: Context, body: () => Promise<T>): Promise<T> {
   if (progressByActivity.has(activity)) return body()
   reportProgress(activity, { phase: 'starting' })
   // Each heartbeat is a database write in Temporal, and most activities end before the first interval.
   if (loadCheckpoint(activity)) sendHeartbeat(activity)
-  const timer = setInterval(() => sendHeartbeat(activity), HEARTBEAT_INTERVAL_MS)
+  const timer = setInterval(() => {
+    if (conditions.get(activity)?.() ?? true) sendHeartbeat(activity)
+  }, HEARTBEAT_INTERVAL_MS)
   try {
     return await body()
   } finally {

@@ -17,21 +17,20 @@ import { currentWatchdog } from '../../src/util/concurrency/watchdog.ts'
 export async function requireCurrentAttempt(activity: Context = Context.current()): Promise<void> {
   // A stalled attempt must not record a result: the watchdog has killed its programs.
   currentWatchdog()?.signal.throwIfAborted()
-  const { workflowExecution, activityId, activityType, attempt, namespace } = activity.info
-  const run = await activity.client.workflowService.describeWorkflowExecution({
-    namespace,
-    execution: workflowExecution,
-  })
-  // A terminated run still lists the activities that were pending when it ended.
-  const isOpen = !run.workflowExecutionInfo?.closeTime
-  if (
-    isOpen &&
-    run.pendingActivities?.some((pending) => pending.activityId === activityId && pending.attempt === attempt)
-  )
-    return
+  const { workflowExecution, activityType, attempt } = activity.info
+  if (await findPendingAttempt(activity)) return
   throw errors.cancelled(`attempt ${attempt} of ${activityType} is stale: Temporal no longer waits for it`, {
     object: workflowExecution?.workflowId,
   })
+}
+
+/** Returns Temporal's state of this attempt, or undefined if Temporal no longer waits for it. */
+export async function findPendingAttempt({ client, info }: Context) {
+  const { workflowExecution: execution, activityId, attempt, namespace } = info
+  const run = await client.workflowService.describeWorkflowExecution({ namespace, execution })
+  // A terminated run still lists the activities that were pending when it ended.
+  if (run.workflowExecutionInfo?.closeTime) return undefined
+  return run.pendingActivities?.find((pending) => pending.activityId === activityId && pending.attempt === attempt)
 }
 
 /** Returns true if the activity has ended with a failure, timeout or cancellation and will not be retried. */

@@ -7,6 +7,8 @@ import { quoteShellArg } from '../core/shell.ts'
 import { cancelRun } from '../temporal/runs/control.ts'
 import { describeRun } from '../temporal/runs/describe.ts'
 import { formatConfirmCommand, formatDecision } from '../temporal/runs/format-decision.ts'
+import { sendUpdate } from '../temporal/runs/send-update.ts'
+import { awaitWorker } from './await-worker.ts'
 import { type CommandContext, Detached, EarlyExit, getCurrentUser, withTemporalClient } from './context.ts'
 
 /**
@@ -39,7 +41,9 @@ export async function askForConfirmation(
   // The request may have expired, or been confirmed on the page, in the meantime. The caller then reports how the run
   // has ended.
   if ((await handle.describe()).status.name !== 'RUNNING') return
-  await handle.executeUpdate(confirmUpdate, { args: [{ actor: context.actor ?? getCurrentUser(), preview }] })
+  const { name } = confirmUpdate
+  const confirmation = { actor: context.actor ?? getCurrentUser(), preview }
+  await awaitWorker(context, { run: workflowId, name }, (onSent) => sendUpdate(handle, name, confirmation, onSent))
 }
 
 const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const

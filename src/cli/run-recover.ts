@@ -20,6 +20,7 @@ import { type CommandContext, EarlyExit, withInterruptSignal } from './context.t
 import { openKit } from '../restore/kit/kit-file.ts'
 import { locateRepositories, requireUnmovedRepositories } from '../restore/kit/locate-repositories.ts'
 import { prepareDatabases } from '../restore/kit/recover-databases.ts'
+import { selectCredentials } from '../restore/kit/select-credentials.ts'
 import { unpackKit } from '../restore/kit/unpack.ts'
 import { formatNotHeld, readPassphrase } from './recovery-kit.ts'
 
@@ -68,6 +69,7 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   }
   const recovered = await unpackKit(kit, resolve(options.into ?? '.'))
   await locateRepositories(recovered, kit, locations, ask)
+  for (const note of await selectCredentials(recovered, kit)) output.note(note)
   const prepared = await prepareDatabases(recovered, context.options.asOf)
   const config = viewConfigAsOf(prepared.config, context.options.asOf)
   const services = await context.wiring.openServices(config)

@@ -80,3 +80,6 @@ export type Role = (typeof ROLES)[number]
 
 /** The type and the ID of the workflow whose timers show that Temporal runs workflows. */
 export const LIVENESS_PROBE = 'livenessProbe'
+
+/** The type of the workflows that keep one value each. Their IDs are `storedValue/<name>`. */
+export const STORED_VALUE = 'storedValue'

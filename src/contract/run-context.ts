@@ -2,7 +2,7 @@
 import type { SiteOutage } from './drills.ts'
 
 /**
- * A run keeps these fields in its memo. If any is set, each activity gets them in the field `runContext` of its input.
+ * A run keeps `outage` and `asOf` in its memo. If any field is set, each activity gets them in the field `runContext` of its input.
  */
 export interface RunContext {
   /** Activities work with a configuration that lacks this site. Child runs inherit it. */
@@ -12,9 +12,16 @@ export interface RunContext {
    * present.
    */
   asOf?: string
+  /**
+   * The digests of the live systems that the run has inspected, by their place in the configuration, such as
+   * `sources.shop`. A worker whose configuration names other systems refuses to change them. Child runs inherit them.
+   */
+  targets?: Record<string, string>
+  /** If true, a worker whose configuration is not the applied one takes a marked backup, instead of refusing it. */
+  acceptsUnappliedConfig?: boolean
 }
 
-/** Separates the context from the input of an activity. */
+/** Separates the context from the input of an activity, or from the result of a preview. */
 export function splitRunContext<Input>(argument: Input): RunContext & { input: Input } {
   const { runContext, ...input } = (argument ?? {}) as { runContext?: RunContext }
   return runContext ? { ...runContext, input: input as Input } : { input: argument }

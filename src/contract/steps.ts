@@ -18,6 +18,7 @@ const STEP_TITLES = {
 
   // Backups
   window: 'Wait for a backup window',
+  awaitConfig: 'Wait for a worker with the applied configuration',
   backup: 'Backup',
   preflight: 'Check the source',
   snapshot: 'Take a snapshot',

@@ -24,9 +24,16 @@ export const runApiPath = (run: string): string => `/api/v1${runPagePath(run)}`
 export const DEFAULT_WEB_PORT = 8600
 
 /**
- * The filter that hides Holdfast's internal runs in the Temporal UI: the locks, the check for incidents and the probes.
+ * The filter that hides Holdfast's internal runs in the Temporal UI: the locks, the check for incidents, the probes and the stored values.
  */
-const OPERATOR_RUNS_FILTER = ['resourceLock', 'notify', 'watchGroups', 'expectedRecords', 'livenessProbe']
+const OPERATOR_RUNS_FILTER = [
+  'resourceLock',
+  'notify',
+  'watchGroups',
+  'expectedRecords',
+  'livenessProbe',
+  'storedValue',
+]
   .map((type) => `\`WorkflowType\`!="${type}"`)
   .join(' AND ')
 

@@ -34,6 +34,7 @@ const entry = (retryable: boolean, exitCode: number, next: string): ErrorEntry =
 /** The defaults of each error code: whether it is retryable, its exit code, and the advice for the operator. */
 export const ERRORS = {
   CONFIG_INVALID: entry(false, EXIT.usage, 'correct the named keys in holdfast.yaml and run holdfast doctor'),
+  CONFIG_DIFFERS: entry(false, EXIT.refused, 'give every worker the same holdfast.yaml, and run holdfast apply'),
   INPUT_INVALID: entry(false, EXIT.usage, 'correct the input and run the command again'),
   SECRET_MISSING: entry(false, EXIT.usage, 'provide the missing environment variable or file on the worker'),
   NOT_FOUND: entry(false, EXIT.notFound, 'check that the named item exists, and correct its name'),
@@ -125,6 +126,7 @@ export const ERRORS = {
   TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --target timeline=NUMBER'),
   CONFIRM_MISMATCH: entry(false, EXIT.refused, 'repeat the command without --confirm, and review what it would change'),
   CONFIRM_EXPIRED: entry(false, EXIT.unconfirmed, 'start the request again, and confirm it before it expires'),
+  UPDATE_EXPIRED: entry(false, EXIT.unreachable, 'start holdfast up or a control worker, and repeat the action'),
   SET_INCOMPLETE: entry(
     false,
     EXIT.failed,
@@ -211,6 +213,11 @@ export const ERRORS = {
     true,
     EXIT.unreachable,
     'check that Temporal is running and that temporal.address is correct',
+  ),
+  TEMPORAL_DENIED: entry(
+    false,
+    EXIT.refused,
+    'give these credentials the rights of a writer in the namespace (docs/cluster.md#rights)',
   ),
   UNEXPECTED: entry(
     true,
@@ -360,6 +367,10 @@ export interface FailureParts {
   holder?: string
   /** True if a verification has failed only in its replay of the WAL. */
   isPointVerified?: boolean
+  /** True if a worker has refused the first attempt of an activity, which may then be scheduled again. */
+  canReschedule?: boolean
+  /** The time of the Temporal server (ISO 8601) at which an update was found to have expired. */
+  serverTime?: string
 }
 
 /**

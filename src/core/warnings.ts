@@ -42,6 +42,8 @@ export type WarningId =
   | 'wal-missing'
   /** A recovery point is, or may be, outside the current history of its source. */
   | 'forked-history'
+  /** A worker took the backup with a configuration other than the applied one. */
+  | 'unapplied-config'
   /** A recovery point failed its verification. */
   | 'verification-failed'
   /** The selected recovery point may not be the expected one: newer ones were skipped, or it is a safety backup. */

@@ -22,6 +22,7 @@ export function describeStagedBackup(id: string, staged: StagedBackup) {
     warnings: staged.warnings,
     omissions: staged.imported ? undefined : (staged.omissions ?? []),
     imported: staged.imported,
+    unappliedConfig: staged.unappliedConfig,
   } as const satisfies Partial<Manifest>
 }
 

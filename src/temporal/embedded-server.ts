@@ -16,7 +16,7 @@ import { findListenerUid } from '../util/process/socket-owner.mjs'
 import { probeListener, until } from '../util/concurrency/wait.ts'
 import { ensureTemporal } from '../util/programs/required-programs.ts'
 import { connectClient, parseLocalPort, type TemporalEndpoint } from '../util/network/temporal-connection.ts'
-import { readNotices, writeNotice } from './notices.ts'
+import { readNotice, writeNotice } from './notices.ts'
 import { registerSearchAttributes } from './search-attributes.ts'
 import { describeReset, markStateFileComplete, prepareStateFile } from './state-file.ts'
 
@@ -269,7 +269,8 @@ async function connectWhenReady(
 async function prepareNamespace(client: Client): Promise<void> {
   const { namespace } = client.options
   // This comes first, because it keeps retention from running until the new state was compared with the repositories.
-  if (!(await readNotices(client)).stateCreatedAt) await writeNotice(client, 'stateCreatedAt', new Date().toISOString())
+  if (!(await readNotice(client, 'stateCreatedAt')))
+    await writeNotice(client, 'stateCreatedAt', new Date().toISOString())
 
   const { config } = await client.workflowService.describeNamespace({ namespace })
   // Replace only Temporal's default, so that users can set their own retention.

@@ -1,10 +1,13 @@
 /**
- * Stores the problems that only `holdfast up` or a worker can observe in the metadata of the Temporal namespace. The
- * status reads them from there in any process, so they reach the command line, the web UI, the metrics and the
+ * Stores the problems that only `holdfast up` or a worker can observe in the Temporal namespace, with its ownership.
+ * The status reads them from there in any process, so they reach the command line, the web UI, the metrics and the
  * notifications.
  */
 import type { Client } from '@temporalio/client'
+import { messageOf } from '../core/errors.ts'
 import { isNewerTakeover, type Takeover } from '../core/records/takeovers.ts'
+import { logger } from '../util/logging/logger.ts'
+import { readStoredValue, renewStoredValue, writeStoredValue } from './stored-values.ts'
 
 /** The text of each notice. An empty text means that there is no problem, and undefined that it was never checked. */
 export interface Notices {
@@ -37,48 +40,67 @@ const NOTICE_NAMES = [
   'stateDiskLow',
   'discoveryFailed',
   'standbyUnreachable',
-]
+] as const satisfies (keyof Notices)[]
 
-const KEY_PREFIX = 'holdfast.'
+const OWNERSHIP_NAMES = ['own', 'replacedBy'] as const
 
-/** Returns the notices and the ownership of the client's namespace. */
-export async function readNotices({ workflowService, options: { namespace } }: Client): Promise<Notices & Ownership> {
-  const data = (await workflowService.describeNamespace({ namespace })).namespaceInfo?.data
-  const [own, other] = ['own', 'replacedBy'].map(
-    (name): Takeover | undefined => JSON.parse(data?.[KEY_PREFIX + name] || 'null') ?? undefined,
-  )
-  const notices = Object.fromEntries(NOTICE_NAMES.map((name) => [name, data?.[KEY_PREFIX + name]]))
-  return { ...notices, own, replacedBy: isNewerTakeover(other, own) ? other : undefined }
+/** Returns one notice of the client's namespace. */
+export const readNotice = (client: Client, name: keyof Notices): Promise<string | undefined> =>
+  readStoredValue(client, name)
+
+/** Returns all notices and the ownership of the client's namespace. */
+export async function readNotices(client: Client): Promise<Notices & Ownership> {
+  const [ownership, ...notices] = await Promise.all([
+    readOwnership(client),
+    ...NOTICE_NAMES.map(async (name) => [name, await readNotice(client, name)]),
+  ])
+  return { ...Object.fromEntries(notices), ...ownership }
 }
 
 /**
  * Returns true if Temporal may have forgotten a pause of retention: its state was lost, or is new and not checked yet.
  */
-export const mayHaveLostPauses = ({ stateLost, stateCreatedAt }: Notices): boolean =>
-  stateLost === undefined ? stateCreatedAt !== undefined : stateLost !== ''
+export async function mayHaveLostPauses(client: Client): Promise<boolean> {
+  const stateLost = await readNotice(client, 'stateLost')
+  return stateLost === undefined ? (await readNotice(client, 'stateCreatedAt')) !== undefined : stateLost !== ''
+}
 
 /** Returns the ownership of the client's namespace. */
-export const readOwnership: (client: Client) => Promise<Ownership> = readNotices
+export async function readOwnership(client: Client): Promise<Ownership> {
+  const [own, other] = await Promise.all(OWNERSHIP_NAMES.map((name) => readStoredValue<Takeover>(client, name)))
+  return { own, replacedBy: isNewerTakeover(other, own) ? other : undefined }
+}
 
 /** Returns the number of the namespace's last takeover, if any. Never throws, so that it cannot fail a backup. */
 export const readTakeoverNumber = async (client: Client): Promise<number | undefined> =>
-  (await readOwnership(client).catch(() => undefined))?.own?.number
+  (await readStoredValue<Takeover>(client, 'own').catch(() => undefined))?.number
 
 /**
  * Records a takeover in the client's namespace, unless it has that one or a newer one. Returns the resulting ownership.
  */
 export async function writeOwnership(client: Client, change: Ownership): Promise<Ownership> {
-  const before = await readOwnership(client)
-  for (const name of ['own', 'replacedBy'] as const)
-    if (isNewerTakeover(change[name], before[name])) await writeNotice(client, name, JSON.stringify(change[name]))
+  for (const name of OWNERSHIP_NAMES)
+    if (isNewerTakeover(change[name], await readStoredValue(client, name)))
+      await writeStoredValue(client, name, change[name])
   return readOwnership(client)
 }
 
-/** Sets one notice. Temporal keeps the other keys of the metadata. */
-export async function writeNotice(
-  { workflowService, options: { namespace } }: Client,
-  name: keyof (Notices & Ownership),
-  text: string,
-): Promise<void> {
-  await workflowService.updateNamespace({ namespace, updateInfo: { data: { [`${KEY_PREFIX}${name}`]: text } } })
+/** Sets one notice. */
+export const writeNotice = (client: Client, name: keyof Notices, text: string): Promise<void> =>
+  writeStoredValue(client, name, text)
+
+/** Sets a notice if it has changed. An empty text ends the problem. */
+export async function updateProblem(client: Client, name: keyof Notices, text: string): Promise<void> {
+  if (text !== ((await readNotice(client, name)) ?? '')) await writeNotice(client, name, text)
+}
+
+/** Like {@link updateProblem}, but only logs a failure, so that the work goes on. */
+export const reportProblem = (client: Client, name: keyof Notices, text: string): Promise<void> =>
+  updateProblem(client, name, text).catch((error: unknown) =>
+    logger('worker').warn({ notice: name, text, error: messageOf(error) }, 'cannot update the status'),
+  )
+
+/** Keeps the notices and the ownership even if a user has terminated their workflows. */
+export async function renewNotices(client: Client): Promise<void> {
+  for (const name of [...OWNERSHIP_NAMES, ...NOTICE_NAMES]) await renewStoredValue(client, name)
 }

@@ -18,6 +18,12 @@ const PROTOCOL_TYPES: Record<SearchAttributeType, number> = {
   KEYWORD_LIST: 7,
 }
 
+/** gRPC status codes. A cluster denies the operator service to a writer, or does not offer it. */
+const INVALID_ARGUMENT = 3
+const PERMISSION_DENIED = 7
+const UNIMPLEMENTED = 12
+const REFUSALS = [PERMISSION_DENIED, UNIMPLEMENTED]
+
 const REQUIRED_ATTRIBUTES: readonly Attribute[] = Object.values(SEARCH_ATTRIBUTES)
 
 /**
@@ -35,9 +41,8 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
     await client.connection.operatorService.addSearchAttributes({ namespace, searchAttributes })
   } catch (cause) {
     const createCommand = `temporal operator search-attribute create --namespace ${namespace}`
-    const next = missing
-      .map(({ name, type }) => `${createCommand} --name ${name} --type ${toCliTypeName(type)}`)
-      .join('\n')
+    const commands = missing.map(({ name, type }) => `${createCommand} --name ${name} --type ${toCliTypeName(type)}`)
+    const next = ['ask an administrator of the cluster to create them, and then try again:', ...commands].join('\n')
     const message = `Cannot add the search attributes ${names.join(', ')} to the Temporal namespace "${namespace}": ${messageOf(cause)}`
     throw errors.notReady(message, { object: namespace, next, cause })
   }
@@ -50,8 +55,20 @@ export async function registerSearchAttributes(client: Client, { dryRun = false 
   return names
 }
 
-async function findMissingAttributes({ connection, options: { namespace } }: Client): Promise<Attribute[]> {
-  const { customAttributes: registered } = await connection.operatorService.listSearchAttributes({ namespace })
+/** Returns the names of the search attributes that the namespace lacks. Throws NOT_READY if one has another type. */
+export const listMissingSearchAttributes = async (client: Client): Promise<string[]> =>
+  (await findMissingAttributes(client)).map(({ name }) => name)
+
+async function findMissingAttributes(client: Client): Promise<Attribute[]> {
+  const { namespace } = client.options
+  const listing = await client.connection.operatorService
+    .listSearchAttributes({ namespace })
+    .catch((error: unknown) => {
+      if (!REFUSALS.includes(getStatus(error))) throw error
+    })
+  if (!listing) return findUnknownAttributes(client)
+
+  const registered = listing.customAttributes
   for (const { name, type } of REQUIRED_ATTRIBUTES) {
     if (registered[name] === undefined || registered[name] === PROTOCOL_TYPES[type]) continue
     throw errors.notReady(
@@ -61,6 +78,22 @@ async function findMissingAttributes({ connection, options: { namespace } }: Cli
   }
   return REQUIRED_ATTRIBUTES.filter(({ name }) => registered[name] === undefined)
 }
+
+/** Finds the missing attributes without the operator service: Temporal rejects a filter with an unknown attribute. */
+async function findUnknownAttributes({ workflowService, options: { namespace } }: Client): Promise<Attribute[]> {
+  const canFilter = async (attributes: readonly Attribute[]) => {
+    const query = attributes.map(({ name }) => `${name} = 'none'`).join(' AND ')
+    return workflowService.listWorkflowExecutions({ namespace, query, pageSize: 1 }).then(
+      () => true,
+      (error: unknown) => (getStatus(error) === INVALID_ARGUMENT ? false : Promise.reject(error)),
+    )
+  }
+  if (await canFilter(REQUIRED_ATTRIBUTES)) return []
+  const isKnown = await Promise.all(REQUIRED_ATTRIBUTES.map((attribute) => canFilter([attribute])))
+  return REQUIRED_ATTRIBUTES.filter((_, index) => !isKnown[index])
+}
+
+const getStatus = (error: unknown): number => Number((error as { code?: unknown }).code)
 
 /** Converts a type to the spelling of the Temporal CLI, such as `KEYWORD_LIST` to `KeywordList`. */
 function toCliTypeName(type: SearchAttributeType): string {

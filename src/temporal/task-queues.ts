@@ -116,6 +116,12 @@ export async function hasOtherDataWorker(client: Client, host: string): Promise<
   )
 }
 
+/** Returns the processes that polled the queue in the last two minutes, each as `PID@MACHINE/ID`. */
+export async function listLiveProcesses(client: Client, queue: string): Promise<string[]> {
+  const workers = await listWorkers(client, client.options.namespace, queue)
+  return workers.flatMap(({ processName, isAlive }) => (isAlive ? processName.split('/', 2).join('/') : []))
+}
+
 /** Returns the host names of the machines whose workers polled the queue of `host` in the last five minutes. */
 export async function listWorkerMachines(client: Client, host: string): Promise<string[]> {
   return (await listWorkers(client, client.options.namespace, hostQueue(host))).map(({ processName }) =>

@@ -1,5 +1,5 @@
 /**
- * Publishes the programs and PostgreSQL extensions of each worker in the metadata of the Temporal namespace, where the
+ * Publishes the programs and PostgreSQL extensions of each worker in the Temporal namespace, where the
  * status reads them.
  */
 import { hostname } from 'node:os'
@@ -12,6 +12,7 @@ import { listInstalledExtensions } from '../postgres/backup/collations-and-exten
 import { listInstallations, type PostgresInstallation } from '../postgres/programs.ts'
 import { findProgram } from '../util/process/command.ts'
 import { listSourceHosts } from '../config/sites.ts'
+import { readStoredValue, writeStoredValue } from './stored-values.ts'
 
 /** The software on the machine of one worker. */
 export interface WorkerPrograms {
@@ -31,7 +32,7 @@ export interface WorkerPrograms {
   missing: string[]
 }
 
-const KEY = 'holdfast.workerPrograms'
+const KEY = 'workerPrograms'
 const HOUR_MS = 3_600_000
 /** A worker renews an unchanged report every hour. An older report than this is from a worker that has stopped. */
 const MAX_AGE_MS = 2 * HOUR_MS
@@ -82,18 +83,16 @@ export async function inspectPrograms(
 
 type StoredReport = { at: number; programs: WorkerPrograms }
 
-async function readReports({ workflowService, options: { namespace } }: Client, now: number): Promise<StoredReport[]> {
-  const data = (await workflowService.describeNamespace({ namespace })).namespaceInfo?.data
-  return (JSON.parse(data?.[KEY] || '[]') as StoredReport[]).filter(({ at }) => now - at < MAX_AGE_MS)
-}
+const readReports = async (client: Client, now: number): Promise<StoredReport[]> =>
+  ((await readStoredValue<StoredReport[]>(client, KEY)) ?? []).filter(({ at }) => now - at < MAX_AGE_MS)
 
 /** Returns the reports of the workers that were running in the last two hours before `now`, in epoch milliseconds. */
 export const readWorkerPrograms = async (client: Client, now = Date.now()): Promise<WorkerPrograms[]> =>
   (await readReports(client, now)).map(({ programs }) => programs)
 
 /**
- * Stores the report of a worker, unless it is stored already. All reports share one key, because Temporal cannot delete
- * keys and containers change their names. Two workers can therefore overwrite each other's change, so call this
+ * Stores the report of a worker, unless it is stored already. All reports share one value, because containers
+ * change their names. Two workers can therefore overwrite each other's change, so call this
  * function periodically.
  */
 export async function publishWorkerPrograms(client: Client, programs: WorkerPrograms, now = Date.now()): Promise<void> {
@@ -101,6 +100,5 @@ export async function publishWorkerPrograms(client: Client, programs: WorkerProg
   const reports = await readReports(client, now)
   if (reports.some((report) => now - report.at < HOUR_MS && isDeepStrictEqual(report.programs, programs))) return
   const others = reports.filter((report) => identify(report.programs) !== identify(programs))
-  const data = { [KEY]: JSON.stringify([...others, { at: now, programs }]) }
-  await client.workflowService.updateNamespace({ namespace: client.options.namespace, updateInfo: { data } })
+  await writeStoredValue(client, KEY, [...others, { at: now, programs }])
 }

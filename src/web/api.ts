@@ -238,8 +238,11 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     '/api/v1/runs/:run/confirm',
     { schema: confirm, config: { role: 'operator' } },
     async ({ params: { run }, body, person }) => {
-      await confirmRun(await client(), run, { ...body, ...toActor(person) }, (...request) =>
-        requireRoleToConfirm(person, ...request),
+      await confirmRun(
+        await client(),
+        run,
+        { ...body, ...toActor(person) },
+        { authorize: (...request) => requireRoleToConfirm(person, ...request) },
       )
       return {
         accepted: true as const,

@@ -216,6 +216,14 @@ function recoveries(): Scenario[] {
       ends: 'CANCELLED',
     },
     {
+      name: 'storedValue',
+      type: 'storedValue',
+      input: {},
+      fakes: {},
+      meanwhile: async (run) => void (await run.cancel()),
+      ends: 'CANCELLED',
+    },
+    {
       name: 'streamWal',
       type: 'streamWal',
       input: { source: 'shop', slot: 'holdfast_0123456789ab' },

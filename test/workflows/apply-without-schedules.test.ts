@@ -7,7 +7,7 @@ import { join } from 'node:path'
 import { Client, Connection, ScheduleNotFoundError } from '@temporalio/client'
 import { afterAll, beforeAll, expect, it } from 'vitest'
 import { startTemporal, type TemporalServer } from '../../scripts/toolbox/temporal.ts'
-import { listMissingSearchAttributes } from '../../src/temporal/runs/control.ts'
+import { listMissingSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { EXIT } from '../../src/core/errors.ts'
 import { holdfast as program } from '../support/cli-streams.ts'
 

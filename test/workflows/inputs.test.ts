@@ -43,6 +43,7 @@ test('every workflow that an operator starts has a schema and an example', () =>
       'streamWal',
       'watchGroups',
       'livenessProbe',
+      'storedValue',
       'expectedRecords',
       'writeDeferredRecord',
       'rehearseSwitch',

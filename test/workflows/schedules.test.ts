@@ -142,12 +142,13 @@ describe('planSchedules', () => {
 // takes many seconds.
 describe('reconcileSchedules', { timeout: 300_000 }, () => {
   afterEach(async () => {
-    for (const id of await ids())
-      await client.schedule
-        .getHandle(id)
-        .delete()
-        .catch(() => {})
-    await listed([])
+    // The list is eventually consistent, so a new schedule can appear in it after the others were deleted.
+    const deleteListed = async () => {
+      const found = await ids()
+      await Promise.allSettled(found.map((id) => client.schedule.getHandle(id).delete()))
+      return found
+    }
+    await expect.poll(deleteListed, { timeout: 120_000 }).toEqual([])
   })
 
   it('a dry run reports the differences and changes nothing', async () => {

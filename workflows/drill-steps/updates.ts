@@ -3,6 +3,7 @@ import { defineUpdate, setHandler } from '@temporalio/workflow'
 import { z } from 'zod'
 import { DRILL_UPDATES, type UpdateResponse } from '../../src/contract/updates-and-signals.ts'
 import { workflowFailure } from '../lib/failure.ts'
+import { requireUnexpired } from '../lib/update-expiry.ts'
 
 type UpdateInput<Name extends keyof typeof DRILL_UPDATES> = z.infer<(typeof DRILL_UPDATES)[Name]['schema']>
 
@@ -18,11 +19,12 @@ export function handleDrillUpdate<Name extends keyof typeof DRILL_UPDATES>(
   handle: (input: UpdateInput<Name>) => string = () => '',
 ): void {
   const { schema, description } = DRILL_UPDATES[name]
-  const validator = (input: UpdateInput<Name>) => {
+  const validator = (input: UpdateInput<Name>, expiry?: unknown) => {
     const { error } = schema.safeParse(input)
     const problem = error ? z.prettifyError(error) : findProblem(input)
     if (problem !== undefined)
       throw workflowFailure('INPUT_INVALID', `Cannot ${name}: ${problem}`, { next: 'holdfast drill list' })
+    requireUnexpired(name, expiry)
   }
   const handler = (input: UpdateInput<Name>): UpdateResponse => ({ accepted: true, message: handle(input) })
   setHandler(defineUpdate<UpdateResponse, [UpdateInput<Name>]>(name), handler, { description, validator })

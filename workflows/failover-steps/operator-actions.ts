@@ -23,6 +23,7 @@ import { getDrillRules } from '../lib/drill-child.ts'
 import { fillAdvice, workflowFailure } from '../lib/failure.ts'
 import { isRehearsal } from '../lib/run-context.ts'
 import type { Run } from '../lib/run-state.ts'
+import { requireUnexpired } from '../lib/update-expiry.ts'
 
 type StepDecision = 'retry' | 'skip' | Continuation
 
@@ -310,7 +311,7 @@ type Refuse = (problem: string, code?: ErrorCode) => Error
  * Registers the Temporal update handler of an operator action, and logs each call. `handle` returns the message for the
  * operator.
  *
- * The update validator checks only the shape of the input, because Temporal does not record updates that a validator
+ * The update validator checks only the shape and the expiry, because Temporal does not record updates that a validator
  * rejects. Any other refusal, such as for a self-approval, belongs in `handle`, so that the refusal appears in the
  * workflow history.
  */
@@ -320,9 +321,10 @@ function handleUpdate<Name extends keyof typeof UPDATES>(
   handle: (input: UpdateInput<Name>, refuse: Refuse) => string,
 ) {
   const { schema, description } = UPDATES[action]
-  const validator = (input: UpdateInput<Name>) => {
+  const validator = (input: UpdateInput<Name>, expiry?: unknown) => {
     const { error } = schema.safeParse(input)
     if (error) throw workflowFailure('INPUT_INVALID', `${action}: ${z.prettifyError(error)}`)
+    requireUnexpired(action, expiry)
   }
   const handler = (input: UpdateInput<Name>): UpdateResponse => {
     const log = (refused?: string) => {

@@ -43,6 +43,8 @@ import {
   type OperationKind,
   PRIORITY,
 } from '../../src/contract/queues-and-roles.ts'
+import { isGuardedActivity } from '../../src/contract/guarded-activities.ts'
+import { runGuardedActivity } from './hand-over.ts'
 import { recordFailedHost, rootFailure, workflowFailure } from './failure.ts'
 import type { WarmStandbyActivities } from '../../activities/restore/warm-standby.ts'
 import { addRunContext, getScratchGroup } from './run-context.ts'
@@ -109,7 +111,7 @@ const DATA_WORKER_WAIT_MS = 30_000
  */
 async function runOnDataWorker(host: string, options: ActivityOptions, name: string, input: unknown): Promise<unknown> {
   const schedule = (scheduleToStartTimeout?: number) =>
-    proxyActivities({ ...options, scheduleToStartTimeout })[name]?.(addRunContext(input))
+    proxyActivities({ ...options, scheduleToStartTimeout })[name]?.(addRunContext(name, input))
   // The wait doubles, so that a long outage adds little history.
   for (let waitMs = DATA_WORKER_WAIT_MS; ; waitMs *= 2) {
     try {
@@ -131,32 +133,36 @@ async function runOnDataWorker(host: string, options: ActivityOptions, name: str
 function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef): ActivityProxy<A> {
   // Always set explicitly, because an unset cancellation type behaves like TRY_CANCEL.
   const cancellationType = ActivityCancellationType.WAIT_CANCELLATION_COMPLETED
-  return new Proxy({} as ActivityProxy<A>, {
-    get: (_, name: string) => (input: unknown, summary?: string) => {
-      const scratch = scratchGroup ?? getScratchGroup()
-      const host = hostOfQueue(options.taskQueue ?? '')
-      if (!scratch && isDataWorker(host) && !options.scheduleToStartTimeout)
-        return runOnDataWorker(host, { ...options, cancellationType, summary }, name, input)
-      if (!scratch) {
-        const activities = proxyActivities({
-          ...options,
-          taskQueue: selectQueue(name, options),
-          cancellationType,
-          summary,
-        })
-        const result = activities[name]?.(addRunContext(input))
-        // Runs before the caller's handlers, and leaves the type of the failure unchanged.
-        if (host && !isDataWorker(host)) result?.catch((error: unknown) => recordFailedHost(error, host))
-        return result
-      }
-      // The timeout allows for a restart of the worker.
-      const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
-      return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({
-        scratch,
-        name,
-        input,
+  const host = hostOfQueue(options.taskQueue ?? '')
+  const schedule = (name: string, input: unknown, summary?: string) => {
+    const scratch = scratchGroup ?? getScratchGroup()
+    if (!scratch && isDataWorker(host) && !options.scheduleToStartTimeout)
+      return runOnDataWorker(host, { ...options, cancellationType, summary }, name, input)
+    if (!scratch) {
+      const activities = proxyActivities({
+        ...options,
+        taskQueue: selectQueue(name, options),
+        cancellationType,
+        summary,
       })
-    },
+      const result = activities[name]?.(addRunContext(name, input))
+      // Runs before the caller's handlers, and leaves the type of the failure unchanged.
+      if (host && !isDataWorker(host)) result?.catch((error: unknown) => recordFailedHost(error, host))
+      return result
+    }
+    // The timeout allows for a restart of the worker.
+    const routing = { taskQueue: hostQueue(scratch.host), scheduleToStartTimeout: '90s', summary: name } as const
+    return proxyActivities({ ...options, ...routing, cancellationType })['runOnScratchGroup']?.({
+      scratch,
+      name,
+      input,
+    })
+  }
+  return new Proxy({} as ActivityProxy<A>, {
+    get: (_, name: string) => (input: unknown, summary?: string) =>
+      isGuardedActivity(name)
+        ? runGuardedActivity(() => schedule(name, input, summary), host === undefined)
+        : schedule(name, input, summary),
   })
 }
 

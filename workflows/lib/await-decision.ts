@@ -17,6 +17,7 @@ import {
 import { formatDuration } from '../../src/core/format.ts'
 import { tolerate, workflowFailure } from './failure.ts'
 import type { Run } from './run-state.ts'
+import { requireUnexpired } from './update-expiry.ts'
 
 const now = (): string => new Date().toISOString()
 
@@ -111,13 +112,14 @@ export async function awaitConfirmation(
   )
 
   const received: Confirmation[] = []
-  const validator = (input: Confirmation) => {
+  const validator = (input: Confirmation, expiry?: unknown) => {
     const { error } = confirmationInput.safeParse(input)
     if (error) throw workflowFailure('INPUT_INVALID', `confirm: ${z.prettifyError(error)}`)
     if (input.preview > previews.length)
       throw workflowFailure('INPUT_INVALID', `This run has no preview ${input.preview}`)
     // After an outage of the workers, an update is delivered before a timer that fired earlier.
     if (Date.now() >= deadline) throw workflowFailure('CONFIRM_EXPIRED', `This request expired at ${expiresAt}`)
+    requireUnexpired(confirmUpdate.name, expiry)
   }
   const receive = (confirmation: Confirmation) => {
     // A repeated confirmation, such as a double click, has no effect.

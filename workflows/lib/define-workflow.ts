@@ -9,7 +9,7 @@ import { toRestoreScope } from '../../src/contract/restore-scope.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import { workflowFailure, getFailureOutcome } from './failure.ts'
-import { getOutage, isRehearsal, setRunContext } from './run-context.ts'
+import { getOutage, getTargets, isRehearsal, setRunContext } from './run-context.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
 import { Run } from './run-state.ts'
 import { withAuditRecord } from './audit.ts'
@@ -121,11 +121,17 @@ export async function startChildRun<T extends WorkflowType>(
   if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `A rehearsal cannot start the workflow ${type}`)
   const { startedBy, authentication } = workflowInfo().memo ?? {}
   const outage = getOutage()
+  const targets = getTargets()
   const child = await startChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
     workflowId: `${workflowInfo().workflowId}/${name}`,
     args: [input],
     ...options,
-    memo: { ...options.memo, ...(startedBy ? { startedBy, authentication } : {}), ...(outage && { outage }) },
+    memo: {
+      ...options.memo,
+      ...(startedBy ? { startedBy, authentication } : {}),
+      ...(outage && { outage }),
+      ...(targets && { targets }),
+    },
   })
   traceChildRun(type, child.firstExecutionRunId)
   return child

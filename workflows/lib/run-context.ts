@@ -2,6 +2,7 @@
 import { upsertMemo, workflowInfo } from '@temporalio/workflow'
 import type { ScratchGroupRef } from '../../activities/rehearsal/scratch-steps.ts'
 import type { SiteOutage } from '../../src/contract/drills.ts'
+import { isGuardedActivity } from '../../src/contract/guarded-activities.ts'
 import type { RunContext } from '../../src/contract/run-context.ts'
 
 /**
@@ -29,8 +30,25 @@ export const isRehearsal = (): boolean => workflowInfo().workflowType === 'rehea
  */
 export const getScratchGroup = (): ScratchGroupRef | undefined => (isRehearsal() ? readMemo().scratch : undefined)
 
-/** Adds the context of this run to the input of an activity. */
-export function addRunContext(input: unknown): unknown {
+/** The fields that the run has learned from its activities. Each execution has its own copy of the module's state. */
+const learned: Pick<RunContext, 'targets' | 'acceptsUnappliedConfig'> = {}
+
+/** Returns the targets that this run or its parent has inspected, if any. */
+export const getTargets = (): RunContext['targets'] => learned.targets ?? readMemo().targets
+
+/** Records the targets that a preview has returned. The first digest of each target stays. */
+export function addTargets(targets: RunContext['targets']): void {
+  if (targets) learned.targets = { ...targets, ...getTargets() }
+}
+
+/** Lets a worker with an unapplied configuration take the backup of this run. */
+export function acceptUnappliedConfig(): void {
+  learned.acceptsUnappliedConfig = true
+}
+
+/** Adds the context of this run to the input of the activity `name`. */
+export function addRunContext(name: string, input: unknown): unknown {
   const { outage, asOf } = readMemo()
-  return outage || asOf ? { ...(input as object), runContext: { outage, asOf } } : input
+  const runContext = { outage, asOf, ...(isGuardedActivity(name) && { ...learned, targets: getTargets() }) }
+  return Object.values(runContext).some(Boolean) ? { ...(input as object), runContext } : input
 }

@@ -1,13 +1,15 @@
 /** Implements the commands that check and apply a configuration: `doctor` and `apply`. */
 import type { Client } from '@temporalio/client'
 import { Option, type OptionValues } from 'commander'
+import { digestConfig } from '../../config/digests.ts'
+import { describeDifferingWorker, listDifferingWorkers, recordAppliedConfig } from '../../temporal/applied-config.ts'
 import { listDefaultRetentionRules } from '../../config/merge-retention-settings.ts'
 import type { Config } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
 import { discoverDatabases } from '../../config/discovery/discover-databases.ts'
 import { testChannels } from './notify.ts'
 import { EXIT, errors } from '../../core/errors.ts'
-import { readNotices, writeNotice } from '../../temporal/notices.ts'
+import { readNotice, writeNotice } from '../../temporal/notices.ts'
 import { listUpcomingClockChanges, reconcileSchedules } from '../../temporal/schedules.ts'
 import { registerSearchAttributes } from '../../temporal/search-attributes.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
@@ -46,7 +48,7 @@ export function addSetupCommands(program: CliCommand): void {
     })
   program
     .command('apply')
-    .description('create and update the Temporal schedules from the configuration')
+    .description('update the Temporal schedules, and record the configuration for the workers')
     .option('--dry-run', 'show what would change', false)
     .option('--no-schedules', 'create only the search attributes, as after a total loss')
     .handle(applyConfig)
@@ -102,12 +104,22 @@ export function applyConfig(
     const changes = schedules
       ? await reconcileSchedules(client, config, { dryRun, takeOver: Boolean(takeOver) })
       : { create: [], update: [], delete: [], unchanged: [] }
-    const hasAcknowledgedStateLoss = schedules && !dryRun && Boolean((await readNotices(client)).stateLost)
+    const unrecorded = dryRun ? [] : await recordAppliedConfig(client, config)
+    const differingWorkers = await listDifferingWorkers(client, await digestConfig(config))
+    const hasAcknowledgedStateLoss = schedules && !dryRun && Boolean(await readNotice(client, 'stateLost'))
     if (hasAcknowledgedStateLoss) await writeNotice(client, 'stateLost', '')
     const byDefault = listDefaultRetentionRules(config)
     const clockChanges = schedules ? listUpcomingClockChanges(config, Date.now()) : []
     context.output.result(
-      { searchAttributes, ...changes, byDefault, clockChanges, discoveryProblems: problems, ...claim },
+      {
+        searchAttributes,
+        ...changes,
+        byDefault,
+        clockChanges,
+        discoveryProblems: problems,
+        differingWorkers,
+        ...claim,
+      },
       [
         ...lines,
         ...problems.map((problem) => `warning: cannot look for new databases of ${problem}`),
@@ -117,6 +129,14 @@ export function applyConfig(
         ),
         ...clockChanges.map(({ schedule, description }) => `clocks    ${schedule}: ${description}`),
         ...Object.entries(byDefault).map(([name, rules]) => `default   retention of ${name}: ${rules.join(', ')}`),
+        ...unrecorded.map(
+          (source) =>
+            `warning: this machine cannot read the secret that names the server of ${source}, so workers with another server go unnoticed. Run holdfast apply where it can be read`,
+        ),
+        ...differingWorkers.map(
+          (worker) =>
+            `warning: ${describeDifferingWorker(worker)}. It prunes nothing there, and its backups do not count, until it has this holdfast.yaml`,
+        ),
         hasAcknowledgedStateLoss ? "cleared   the notice that Temporal's state was lost; retention resumes" : undefined,
         schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',
       ],

@@ -26,6 +26,7 @@ import {
   withTemporalClient,
 } from '../context.ts'
 import { formatRunPhase, runAndPrint } from '../follow.ts'
+import { awaitWorker } from '../await-worker.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
 /** The `--next` option, for commands that change a drill before its notice. */
@@ -113,7 +114,9 @@ export function updateDrill(
         next: dueAt ? `to change the drill that is due at ${dueAt}, add --next` : 'holdfast drill list',
       })
     }
-    const { message } = await updateRun(client, run, update, input)
+    const { message } = await awaitWorker(context, { run, name: update }, (onSent) =>
+      updateRun(client, run, update, input, onSent),
+    )
     context.output.result({ workflowId: run, message }, [`${run}: ${message}`])
   })
 }

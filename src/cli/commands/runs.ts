@@ -1,14 +1,16 @@
 /** Implements `run`, which shows and follows workflow runs, and sends operator actions such as approve or pause. */
+import type { Client } from '@temporalio/client'
 import type { OptionValues } from 'commander'
 import { listRunCommands } from '../../contract/run-commands.ts'
-import { type RunView, UPDATES, viewQuery } from '../../contract/updates-and-signals.ts'
+import { type RunView, UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { printable } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { cancelRun, confirmRun, updateRun } from '../../temporal/runs/control.ts'
-import { describeRunNow, formatProgress, type RunOrigin } from '../../temporal/runs/describe.ts'
+import { describeRun, describeRunNow, formatProgress, type RunOrigin } from '../../temporal/runs/describe.ts'
 import { formatConfirmCommand, formatDecision } from '../../temporal/runs/format-decision.ts'
 import { formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
+import { awaitWorker } from '../await-worker.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { byOption, type CommandContext, REASON_OPTION, withTemporalClient } from '../context.ts'
 import { followRun, formatRunCommands, formatRunPhase, formatStep } from '../follow.ts'
@@ -66,7 +68,11 @@ async function stopRun(
   if (name) return updateDrill(context, { name, next }, 'abort', { actor, reason })
   if (next)
     throw errors.inputInvalid('--next needs drill/NAME instead of a run', { next: 'holdfast run cancel --help' })
-  await withTemporalClient(context, (client) => cancelRun(client, run, reason && { actor, reason }))
+  await withTemporalClient(context, (client) =>
+    awaitWorker(context, { run, name: 'abort' }, (onSent) =>
+      cancelRun(client, run, reason && { actor, reason }, onSent),
+    ),
+  )
   context.output.result({ workflowId: run, cancelRequested: true }, [
     `${run} is stopping. To watch it: holdfast run follow ${run}`,
   ])
@@ -75,22 +81,32 @@ async function stopRun(
 function sendUpdate(context: CommandContext, update: keyof typeof UPDATES, values: OptionValues): Promise<void> {
   const { run, requestedBy: actor, reason, step, second: secondPerson, plan, acceptLoss } = values
   return withTemporalClient(context, async (client) => {
-    let planHash: string | undefined
-    if (update === 'approve') {
-      planHash = plan ?? (await client.workflow.getHandle(run).query(viewQuery)).plan?.hash
-      if (!planHash)
-        throw errors.approvalRefused('Cannot approve this run: it has no plan', { next: `holdfast run show ${run}` })
-    }
-    const response = await updateRun(client, run, update, { actor, reason, step, secondPerson, planHash, acceptLoss })
+    const response = await awaitWorker(context, { run, name: update }, async (onSent) => {
+      const planHash = update === 'approve' ? (plan ?? (await readPlanHash(client, run))) : undefined
+      return updateRun(client, run, update, { actor, reason, step, secondPerson, planHash, acceptLoss }, onSent)
+    })
     context.output.result(response, [`${update}: ${response.message}`])
+  })
+}
+
+async function readPlanHash(client: Client, run: string): Promise<string> {
+  const { view, viewProblem } = await describeRun(client, run)
+  if (view?.plan) return view.plan.hash
+  const next = `holdfast run show ${run}`
+  if (view) throw errors.approvalRefused('Cannot approve this run: it has no plan', { next })
+  throw errors.workerUnreachable(`Cannot read the plan of ${run}, so nothing was approved: ${viewProblem}`, {
+    next: `start holdfast up or a control worker, and check the plan: ${next}`,
   })
 }
 
 function confirmAndFollow(context: CommandContext, { run, preview, requestedBy: actor }: OptionValues): Promise<void> {
   return withTemporalClient(context, async (client) => {
-    const { type, view } = await describeRunNow(client, run)
-    if (preview !== undefined) await confirmRun(client, run, { actor, preview })
-    else if (view && view.decision?.kind !== 'confirmation')
+    const { type, view } = await awaitWorker(context, { run, name: 'confirm' }, async (onSent) => {
+      const description = await describeRunNow(client, run)
+      if (preview !== undefined) await confirmRun(client, run, { actor, preview }, { onSent })
+      return description
+    })
+    if (preview === undefined && view && view.decision?.kind !== 'confirmation')
       throw errors.notFound(`${run} is not waiting for a confirmation`, {
         object: run,
         next: `holdfast run show ${run}`,

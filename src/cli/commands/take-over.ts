@@ -22,6 +22,7 @@ import { countWorkers } from '../../temporal/task-queues.ts'
 import { byOption, type CommandContext, withClientOf } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { openKit } from '../../restore/kit/kit-file.ts'
+import { selectCredentials } from '../../restore/kit/select-credentials.ts'
 import { unpackKit } from '../../restore/kit/unpack.ts'
 import { PASSPHRASE_OPTION, readPassphrase } from '../recovery-kit.ts'
 import { applyConfig } from './doctor-and-apply.ts'
@@ -152,7 +153,7 @@ async function takeOver(context: CommandContext, options: TakeOverOptions): Prom
 }
 
 async function findConfigFile(
-  { options }: CommandContext,
+  { options, output }: CommandContext,
   { kit, into, passphraseFile }: TakeOverOptions,
 ): Promise<string> {
   if (kit === undefined && into !== undefined)
@@ -161,7 +162,9 @@ async function findConfigFile(
     })
   if (kit === undefined) return options.config
   const opened = await openKit(kit, await readPassphrase(passphraseFile))
-  return (await unpackKit(opened, resolve(into ?? '.'), { awaitsRecovery: false })).file
+  const recovered = await unpackKit(opened, resolve(into ?? '.'), { awaitsRecovery: false })
+  for (const note of await selectCredentials(recovered, opened)) output.note(note)
+  return recovered.file
 }
 
 /**

@@ -5,6 +5,7 @@
  * @see https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES
  */
 import type { ForkMark, PointSummary, TimelinePosition, TimelineSighting } from '../records/schemas.ts'
+import { formatList } from '../format.ts'
 import { findReplacedPoints } from './repairs.ts'
 import { parseLsn } from '../wal/lsns.ts'
 
@@ -26,7 +27,8 @@ interface Branch extends Pick<TimelinePosition, 'timeline' | 'forks'> {
 }
 
 /**
- * Returns true if the source has left the history of the recovery point, by a new timeline or by a restore in place.
+ * Returns true if the source has left the history of the recovery point, by a new timeline or by a restore in place,
+ * or if the recovery point may be of another server. It then counts for no default, freshness or retention rule.
  */
 export const isAbandonedPoint = ({ fork }: Pick<PointSummary, 'fork'>): boolean =>
   fork !== undefined && fork.state !== 'undecided'
@@ -47,7 +49,9 @@ export function markForks<Point extends PointSummary>(
   points: readonly Point[],
   others: readonly PointSummary[] = [],
 ): Point[] {
-  const positioned = [...points, ...others].filter((point): point is PositionedPoint => point.position !== undefined)
+  // A backup with an unapplied configuration may be of another server, so it is no evidence.
+  const evidence = [...points, ...others].filter(({ unappliedConfig }) => !unappliedConfig)
+  const positioned = evidence.filter((point): point is PositionedPoint => point.position !== undefined)
   const marks = new Map<PointSummary, ForkMark | undefined>()
   for (const ofSource of Map.groupBy(positioned, ({ source }) => source).values()) {
     const systems = [...Map.groupBy(ofSource.toSorted(oldestFirst), ({ position }) => position.systemId).values()]
@@ -68,6 +72,7 @@ export function markForks<Point extends PointSummary>(
   for (const ofSource of Map.groupBy([...points, ...others], ({ source }) => source).values())
     for (const [point, mark] of findReplacedPoints(ofSource))
       if (marks.get(point)?.state !== 'abandoned') marks.set(point, mark)
+  for (const point of points) if (point.unappliedConfig) marks.set(point, { state: 'unapplied' })
   return points.map((point) => (marks.get(point) || point.fork ? { ...point, fork: marks.get(point) } : point))
 }
 
@@ -84,7 +89,7 @@ export function markArchivedForks<Point extends PointSummary>(
 ): Point[] {
   const sightings = archives.flatMap((archive) => archive?.newestTimeline ?? [])
   const carriers = sightings.flatMap(
-    ({ systemId }) => copies.find(({ position }) => position?.systemId === systemId) ?? [],
+    ({ systemId }) => copies.find((point) => point.position?.systemId === systemId && !point.unappliedConfig) ?? [],
   )
   return markForks(points, [...copies, ...carriers.map((point) => ({ ...point, sightings }))])
 }
@@ -222,6 +227,7 @@ function findRewoundPoints(points: readonly PositionedPoint[]): Set<PointSummary
 export const FORK_LABELS: Record<ForkMark['state'], string> = {
   abandoned: 'abandoned timeline',
   replaced: 'replaced by a restore',
+  unapplied: 'unapplied configuration',
   undecided: 'history in doubt',
 }
 
@@ -229,7 +235,9 @@ export const FORK_LABELS: Record<ForkMark['state'], string> = {
  * Returns the warning about a recovery point that is, or may be, outside the current history. Returns undefined for any
  * other.
  */
-export function describeFork({ source, id, fork, position }: PointSummary): string | undefined {
+export function describeFork({ source, id, fork, position, unappliedConfig }: PointSummary): string | undefined {
+  if (unappliedConfig)
+    return `${id} was taken by the worker ${unappliedConfig.worker}, whose configuration differed from the applied one in the ${formatList(unappliedConfig.parts)}. It is used only if you name it`
   if (fork?.state === 'replaced')
     return `${id} has data that the restore in place at ${fork.at} replaced, so it may contain the mistake that was repaired`
   if (!fork || !position) return undefined

@@ -97,6 +97,8 @@ export function selectDefaultPoint(
   const [forked] = abandoned.filter((point) => newestFirst(point, chosen) < 0).sort(newestFirst)
   if (forked?.fork?.state === 'replaced')
     skipped.push(`${forked.id} is newer, but was not used: the restore in place at ${forked.fork.at} replaced its data`)
+  else if (forked?.unappliedConfig)
+    skipped.push(`${forked.id} is newer, but was not used: a worker took it with an unapplied configuration`)
   else if (forked)
     skipped.push(
       `${forked.id} is newer, but was not used: it is on the abandoned timeline ${forked.position?.timeline}`,

@@ -19,6 +19,7 @@ const FEATURE_TESTS: Record<string, Tests<never>> = {
     gpg: ({ artifacts }) => artifacts.some(({ inner }) => inner === 'gpg'),
     pgbackrest: ({ reference }) => reference,
     'skipped-pages': ({ consistency }) => consistency.pages?.skippedPages,
+    'unapplied-config': ({ unappliedConfig }) => unappliedConfig,
   } satisfies Tests<Manifest>,
   verification: { 'warm-standby': ({ method }) => method } satisfies Tests<VerificationRecord>,
   hold: { 'hold-notes': (hold) => !isHoldOrRelease(hold) } satisfies Tests<Hold>,

@@ -276,11 +276,13 @@ export type TimelineSighting = z.infer<typeof timelineSightingSchema>
 
 /**
  * Marks a recovery point that is outside the current history of its source, or that may be (`undecided`). It is either
- * on an `abandoned` timeline, or its data was `replaced` by a restore in place at the time `at`.
+ * on an `abandoned` timeline, or its data was `replaced` by a restore in place at the time `at`, or a worker with an
+ * `unapplied` configuration took it, perhaps from another server.
  */
 export type ForkMark =
   | { state: 'abandoned'; currentTimeline: number }
   | { state: 'replaced'; at: string }
+  | { state: 'unapplied' }
   | { state: 'undecided' }
 
 /** The record that describes a recovery point. A recovery point exists once its manifest is published. */
@@ -357,6 +359,8 @@ export const manifestSchema = defineRecord('manifest', {
   deltaNumber: z.number().int().positive().optional(),
   /** The number of the takeover of the control plane that took the backup. Absent before the first takeover. */
   takeover: z.number().int().positive().optional(),
+  /** The worker that took the backup, and the parts of its configuration that differed from the applied one. */
+  unappliedConfig: z.object({ worker: z.string(), parts: z.array(z.string()) }).optional(),
   // Any ID is accepted, because a later version may add IDs.
   warnings: z.array(
     z.object({ id: z.string() as z.ZodType<WarningId>, message: z.string(), object: z.string().optional() }),
@@ -468,7 +472,15 @@ export interface PointSummary
     >,
     Pick<
       Manifest,
-      'sizeBytes' | 'storedBytes' | 'fileCount' | 'counts' | 'parents' | 'deltaNumber' | 'takeover' | 'gap'
+      | 'sizeBytes'
+      | 'storedBytes'
+      | 'fileCount'
+      | 'counts'
+      | 'parents'
+      | 'deltaNumber'
+      | 'takeover'
+      | 'gap'
+      | 'unappliedConfig'
     > {
   /** The repairs that the records of this recovery point name. */
   repairs?: Repair[]

@@ -15,7 +15,13 @@ import { connectClient, connectionSettings } from '../../util/network/temporal-c
 import { askOwnership, swapServers } from '../../temporal/control-plane.ts'
 import { findStall } from '../../temporal/liveness.ts'
 import { reconcileSchedules } from '../../temporal/schedules.ts'
-import { listMissingSearchAttributes } from '../../temporal/runs/control.ts'
+import { listMissingSearchAttributes } from '../../temporal/search-attributes.ts'
+import {
+  describeDifferingWorker,
+  listDifferingWorkers,
+  listUnappliedSources,
+  SAME_CONFIG_ADVICE,
+} from '../../temporal/applied-config.ts'
 import { locateRepository } from '../../repository/stores/registry.ts'
 
 /**
@@ -120,6 +126,7 @@ export async function checkTemporal(config: Config, recorder: DoctorRecorder): P
       recorder.pass(address, 'reachable', `the namespace ${namespace} is available`)
       await recorder.guard(namespace, 'search attributes', () => checkSearchAttributes(client, namespace, recorder))
       await recorder.guard(namespace, 'schedules', () => checkSchedules(client, config, recorder))
+      await recorder.guard(namespace, 'configuration', () => checkAppliedConfig(client, config, recorder))
       await recorder.guard(namespace, 'workers', () => checkWorkers(client, config, recorder))
     } finally {
       await client.connection.close()
@@ -146,6 +153,22 @@ async function checkSchedules(client: Client, config: Config, recorder: DoctorRe
   const next = 'holdfast apply --dry-run, then holdfast apply'
   if (differing.length === 0) recorder.pass(namespace, 'schedules', `all ${unchanged.length} match the configuration`)
   else recorder.fail(namespace, 'schedules', `${differing.join(', ')} do not match the configuration`, next)
+}
+
+async function checkAppliedConfig(client: Client, config: Config, recorder: DoctorRecorder): Promise<void> {
+  const { namespace } = config.temporal
+  const [sources, workers] = await Promise.all([listUnappliedSources(client, config), listDifferingWorkers(client)])
+  if (sources.length > 0)
+    recorder.fail(
+      namespace,
+      'configuration',
+      `On this machine, the settings of ${sources.join(', ')} differ from the applied ones`,
+      'if they are the intended ones: holdfast apply',
+    )
+  for (const differing of workers)
+    recorder.fail(differing.worker, 'configuration', describeDifferingWorker(differing), SAME_CONFIG_ADVICE)
+  if (sources.length + workers.length === 0)
+    recorder.pass(namespace, 'configuration', 'no worker differs from the applied configuration')
 }
 
 async function checkWorkers(client: Client, config: Config, recorder: DoctorRecorder): Promise<void> {

@@ -12,6 +12,7 @@ import { quoteShellArg } from '../../core/shell.ts'
 import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../../core/retention/shrink.ts'
 import { describeTakeover } from '../../core/records/takeovers.ts'
 import { listMissingObjectKeys } from '../../repository/catalog/layout.ts'
+import { describeDifferingWorker, SAME_CONFIG_ADVICE } from '../../temporal/applied-config.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../../temporal/schedules.ts'
 import { databaseReasons, dropReasons } from './database-reasons.ts'
@@ -169,6 +170,15 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
   yield* missingProgramReasons(observed.missingPrograms)
   yield* repositoryReasons(observed)
   yield* temporalReasons(observed, all)
+  for (const differing of observed.differingWorkers ?? [])
+    yield {
+      code: 'workerDiffers',
+      subject: differing.worker,
+      text: describeDifferingWorker(differing),
+      detail: `It prunes nothing there, and its backups do not count. To end that, ${SAME_CONFIG_ADVICE}`,
+      command: 'holdfast doctor --only temporal',
+      affects: differing.sources,
+    }
   yield* noticeReasons(observed)
   yield* databaseReasons(observed)
   yield* scheduleReasons(observed)

@@ -32,6 +32,7 @@ import {
   type ObjectiveInput,
   type SourceStatus,
 } from './recovery-objectives.ts'
+import type { DifferingWorker } from '../../temporal/applied-config.ts'
 import type { Notices, Ownership } from '../../temporal/notices.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { formatRepairCommand } from '../../contract/repository-check.ts'
@@ -158,6 +159,8 @@ export interface Observations {
   keys?: KeyCheckStatus
   /** The problems that `holdfast up` has recorded. Absent if Temporal was not read. */
   notices?: Notices & Ownership
+  /** The running workers whose configuration is not the applied one. Absent if there are none. */
+  differingWorkers?: DifferingWorker[]
   /** The ISO time since which Temporal has run nothing, although it answers. */
   stalledSince?: string
   /** The local folders whose disks are nearly full or unusable. */

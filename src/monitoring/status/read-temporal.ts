@@ -18,6 +18,7 @@ import { findLastKeyCheck } from './key-check.ts'
 import type { Observations } from './overview.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { findLastFence, readGroupObservations } from '../../temporal/group-watch.ts'
+import { listDifferingWorkers } from '../../temporal/applied-config.ts'
 import { findStall } from '../../temporal/liveness.ts'
 import { readNotices } from '../../temporal/notices.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
@@ -78,6 +79,7 @@ interface TemporalState
     | 'queues'
     | 'keys'
     | 'notices'
+    | 'differingWorkers'
     | 'stalledSince'
     | 'temporal'
   > {
@@ -140,13 +142,14 @@ export function createTemporalInspector(
     ])
     const runs = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
-    const [schedules, queues, keys, notices, stalledSince, workerPrograms] = await Promise.all([
+    const [schedules, queues, keys, notices, stalledSince, workerPrograms, differing] = await Promise.all([
       inspectSchedules(client, config, summaries, now),
       inspectQueues(client, config, now),
       findLastKeyCheck(client),
       readNotices(client),
       findStall(client),
       readWorkerPrograms(client, now),
+      listDifferingWorkers(client),
     ])
     const [checkedGroups, waiting] = await Promise.all([
       Promise.all(Object.keys(config.failoverGroups).map((group) => inspectGroup(client, group, runs))),
@@ -167,6 +170,7 @@ export function createTemporalInspector(
       keys,
       // No worker clears the notice once the standby is removed from the configuration.
       notices: { ...notices, standbyUnreachable: config.temporal.standby && notices.standbyUnreachable },
+      differingWorkers: differing.length > 0 ? differing : undefined,
       stalledSince,
       groups,
       waiting,

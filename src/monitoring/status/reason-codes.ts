@@ -87,6 +87,7 @@ export const REASONS = {
   diskLow: { health: 'degraded', kind: 'repository', topic: 'disk' },
   temporalNotChecked: { health: 'unknown', kind: 'schedule', topic: 'temporal' },
   workerMissing: { health: 'degraded', kind: 'schedule', topic: 'worker' },
+  workerDiffers: { health: 'degraded', kind: 'schedule', topic: 'worker-configuration' },
   scheduleMissing: { health: 'degraded', kind: 'schedule', topic: 'schedules' },
   schedulePaused: { health: 'degraded', kind: 'schedule', topic: 'schedule' },
   scheduleBlocked: { health: 'degraded', kind: 'schedule', topic: 'schedule' },

@@ -79,6 +79,7 @@ export type StagedBackup = BackupOutput & {
    */
   completedAt?: string
   imported?: Manifest['imported']
+  unappliedConfig?: Manifest['unappliedConfig']
   chunkIndex?: Manifest['chunkIndex']
   /** Set for a delta. `parents` is its whole chain, because the next backups need all of its indexes. */
   delta?: Pick<Manifest, 'parents' | 'deltaNumber'>

@@ -54,6 +54,7 @@ export function summarizePoint(manifest: Manifest, verifications: VerificationRe
     parents: manifest.parents,
     deltaNumber: manifest.deltaNumber,
     takeover: manifest.takeover,
+    unappliedConfig: manifest.unappliedConfig,
     isScheduled: SCHEDULED_RUN_ID.test(manifest.workflowId) || undefined,
     indexKeyId: manifest.chunkIndex && manifest.signature?.keyId,
     pages: pages && { skippedPages: pages.skippedPages, isOutdated: pages.isOutdated, violation: pages.violation },

@@ -4,6 +4,8 @@ import { amendError, hasErrorCode } from '../../core/errors.ts'
 import { progressWatchdog } from '../../util/concurrency/watchdog.ts'
 
 export interface BackoffOptions {
+  /** The files and references that have the store's credentials. A refusal names them. */
+  credentialOrigins?: string[]
   /** Maximum number of attempts, including the first; 6 by default. */
   attempts?: number
   /**
@@ -33,7 +35,7 @@ export type BackoffFactory = (operation: string, signal?: AbortSignal) => Backof
  */
 export function createBackoffFactory(
   store: string,
-  { attempts = 6, firstPauseMs = 200 }: BackoffOptions = {},
+  { attempts = 6, firstPauseMs = 200, credentialOrigins = [] }: BackoffOptions = {},
 ): BackoffFactory {
   return (operation, signal) => {
     let failures: string[] = []
@@ -41,6 +43,15 @@ export function createBackoffFactory(
     const watchdog = progressWatchdog()
     return {
       async failed(error) {
+        if (
+          hasErrorCode(error, 'STORE_DENIED') &&
+          credentialOrigins.length > 0 &&
+          !error.details?.['credentialOrigins']
+        )
+          throw amendError(error, {
+            message: `${error.message.replace(/\.$/, '')}. The credentials came from ${credentialOrigins.join(' and ')}`,
+            details: { ...error.details, credentialOrigins },
+          })
         // Other remedies, such as starting a new upload, are left to the caller.
         if (!hasErrorCode(error, 'STORE_UNREACHABLE') || !error.retryable) throw error
         failures.push(error.message)

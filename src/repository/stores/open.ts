@@ -18,8 +18,16 @@ import { createRetryingStore } from './retrying.ts'
 import type { Store } from './store.ts'
 import { noVersionsError } from './versions.ts'
 import type { BackoffOptions } from './backoff.ts'
-import { getCapabilities, getLocalPath, locateRepository, type RepositoryConfig, STORES } from './registry.ts'
+import {
+  getCapabilities,
+  getLocalPath,
+  locateRepository,
+  type RepositoryConfig,
+  repositorySchema,
+  STORES,
+} from './registry.ts'
 import { createFolders } from '../../util/filesystem/ownership.ts'
+import { isCredential, listSettings, type Setting } from '../../util/settings/setting-kinds.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 
 /**
@@ -42,8 +50,15 @@ export async function openUnguardedStore(config: RepositoryConfig, retryOptions?
   if (config.asOf && !capabilities.hasVersions) throw noVersionsError(locateRepository(config).name, capabilities)
   const { openBackend } = await load()
   // The cast is safe, because each entry pairs a store with its own schema.
-  return createRetryingStore(await openBackend(config as never), retryOptions)
+  const credentialOrigins = listCredentials(config).map(({ value }) => value)
+  return createRetryingStore(await openBackend(config as never), { ...retryOptions, credentialOrigins })
 }
+
+/** Lists the settings that refer to a repository's credentials. Credentials in the configuration itself are left out. */
+export const listCredentials = (config: RepositoryConfig): Setting[] =>
+  listSettings(repositorySchema, config).filter(
+    ({ kind, value }) => kind === 'credentialFile' || (isCredential(kind) && /^\$\{[^}]*\}$/.test(value)),
+  )
 
 /**
  * Stores an ID in the repository unless it already has one. Creates the folder of a `folder` repository if it is

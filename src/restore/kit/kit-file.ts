@@ -8,9 +8,13 @@ import { z } from 'zod'
 import { errors, messageOf } from '../../core/errors.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { findProgram } from '../../util/process/command.ts'
+import { requireMemory } from '../../util/process/memory.ts'
 import { ensureBackupPrograms } from '../../util/programs/required-programs.ts'
 
 const isInnerPath = (path: string) => path.split('/').every((part) => !['', '.', '..'].includes(part))
+
+/** age's scrypt has N = 2^18 and r = 8, and so needs 256 MiB. The rest is for the program. See https://age-encryption.org/v1. */
+const SCRYPT_BYTES = 272 * 2 ** 20
 
 const KIT_FORMAT = 'holdfast/kit/v1'
 
@@ -37,7 +41,7 @@ const kitSchema = z.object({
 /** The decrypted contents of a recovery kit. */
 export type RecoveryKit = z.infer<typeof kitSchema>
 
-/** Encrypts a kit. The result is ASCII text that `age --decrypt` opens. Throws PROCESS_FAILED. */
+/** Encrypts a kit. The result is ASCII text that `age --decrypt` opens. Throws PROCESS_FAILED or MEMORY_SHORT. */
 export async function encryptKit(kit: RecoveryKit, passphrase: string): Promise<string> {
   const { output, failure } = await runAge(
     '--passphrase --armor',
@@ -104,6 +108,7 @@ async function runAge(
   input: string | Buffer,
   typed: string,
 ): Promise<{ output: string; failure?: string }> {
+  await requireMemory(SCRYPT_BYTES, 'derive the key from the passphrase')
   await ensureBackupPrograms()
   const [script, age = 'age'] = ['script', 'age'].map((program) => findProgram({ program }))
   if (!script)

@@ -1,6 +1,6 @@
 /** Plans and runs the restores of an installation that was rebuilt from a recovery kit. */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import { getSourceConfig } from '../../config/lookup.ts'
+import { getConfigEntry, getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
 import { HoldfastError, amendError, messageOf } from '../../core/errors.ts'
@@ -8,6 +8,7 @@ import type { Progress } from '../../core/progress.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { sortByDependencies } from '../../core/points/sets.ts'
 import type { Warning } from '../../core/warnings.ts'
+import { listCredentials } from '../../repository/stores/open.ts'
 import { chooseRecoverySet } from '../choose-set.ts'
 import { type OfflineRepositories, openOfflineRepositories } from '../offline/repositories.ts'
 import { chooseOfflinePoint } from '../offline/restore.ts'
@@ -154,7 +155,12 @@ async function scanRepositories({ config, services }: RecoveredInstallation) {
     } catch (error) {
       if (!(error instanceof HoldfastError)) throw error
       const moved = `If it has moved, or you have a copy, add --repository ${repository}=FOLDER. `
-      warn(`cannot read the repository ${repository}: ${error.message}. ${moved}If it is lost, see docs/total-loss.md`)
+      const advice =
+        error.code === 'STORE_DENIED' &&
+        listCredentials(getConfigEntry('repository', config.repositories, repository)).length > 0
+          ? 'If they were replaced, write the valid ones there, and repeat this command'
+          : `${moved}If it is lost, see docs/total-loss.md`
+      warn(`cannot read the repository ${repository}: ${error.message}. ${advice}`)
     }
   }
   await Promise.all(Object.keys(config.repositories).map(read))

@@ -13,12 +13,13 @@ import { getTakeoverRunId } from '../../contract/drills.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import type { DRILL_UPDATES, UpdateResponse, UPDATES } from '../../contract/updates-and-signals.ts'
 import { formatRunAdvice } from '../../contract/run-commands.ts'
-import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
 import { toRestoreScope } from '../../contract/restore-scope.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { errors } from '../../core/errors.ts'
 import type { Authentication } from '../../core/person-names.ts'
 import { quoteShellArg } from '../../core/shell.ts'
+import { listMissingSearchAttributes } from '../search-attributes.ts'
+import { type OnUpdateSent, sendUpdate } from './send-update.ts'
 import { toFailure } from './convert-failure.ts'
 import { describeRun, readStart, requireHoldfastRun } from './describe.ts'
 import { findInternalValue } from '../../contract/input-fields.ts'
@@ -140,14 +141,6 @@ async function findIdempotentRun(
   })
 }
 
-/** Returns the names of Holdfast's search attributes that the namespace lacks. */
-export async function listMissingSearchAttributes(client: Client): Promise<string[]> {
-  const { customAttributes } = await client.connection.operatorService.listSearchAttributes({
-    namespace: client.options.namespace,
-  })
-  return Object.values(SEARCH_ATTRIBUTES).flatMap(({ name }) => (name in customAttributes ? [] : [name]))
-}
-
 /**
  * Checks that the namespace has Holdfast's search attributes, because a run that sets an unregistered attribute stalls
  * without an error. The check is skipped if the request to list the attributes fails.
@@ -166,17 +159,18 @@ async function requireSearchAttributes(client: Client): Promise<void> {
 
 /**
  * Sends an update, such as `approve`, to a run and returns the response. Throws the workflow's error if the update is
- * rejected.
+ * rejected. See {@link sendUpdate} for its expiry.
  */
 export async function updateRun(
   client: Client,
   run: string,
   update: keyof typeof UPDATES | keyof typeof DRILL_UPDATES,
   input: object,
+  onSent?: OnUpdateSent,
 ): Promise<UpdateResponse> {
   const handle = client.workflow.getHandle(run)
   requireHoldfastRun((await handle.describe()).type, run)
-  return handle.executeUpdate<UpdateResponse, [object]>(update, { args: [input] }).catch((cause: unknown) => {
+  return sendUpdate<UpdateResponse>(handle, update, input, onSent).catch((cause: unknown) => {
     if (!(cause instanceof WorkflowUpdateFailedError && cause.cause?.message.startsWith('No registered handler')))
       throw cause
     const next = `holdfast run show ${quoteShellArg(run)}`
@@ -193,7 +187,7 @@ export async function updateRun(
 /**
  * Confirms a request that waits for its confirmation.
  *
- * @param authorize - Receives the type and the input of the run, and throws if the user may not confirm it.
+ * @param options - `authorize` receives the type and the input of the run, and throws if the user may not confirm it.
  * @throws NOT_FOUND if the run has ended, for example because the request has expired.
  * @throws INPUT_INVALID if the run has not shown this preview.
  */
@@ -201,7 +195,10 @@ export async function confirmRun(
   client: Client,
   run: string,
   confirmation: Confirmation,
-  authorize?: (type: WorkflowType, input?: Record<string, unknown>) => void,
+  {
+    authorize,
+    onSent,
+  }: { authorize?(type: WorkflowType, input?: Record<string, unknown>): void; onSent?: OnUpdateSent } = {},
 ) {
   const handle = client.workflow.getHandle(run)
   const description = await handle.describe()
@@ -213,8 +210,12 @@ export async function confirmRun(
       object: run,
       next: `holdfast run show ${quoteShellArg(run)}`,
     })
-  await handle.executeUpdate(confirmUpdate, { args: [confirmation] }).catch((cause: unknown) => {
-    if (!(cause instanceof WorkflowUpdateFailedError) || toFailure(cause).code === 'CONFIRM_EXPIRED') throw cause
+  await sendUpdate(handle, confirmUpdate.name, confirmation, onSent).catch((cause: unknown) => {
+    if (
+      !(cause instanceof WorkflowUpdateFailedError) ||
+      ['CONFIRM_EXPIRED', 'UPDATE_EXPIRED'].includes(toFailure(cause).code)
+    )
+      throw cause
     throw errors.inputInvalid(`Cannot confirm ${run}: it has not asked to confirm a preview ${confirmation.preview}`, {
       object: run,
       next: `holdfast run show ${quoteShellArg(run)}`,
@@ -235,6 +236,7 @@ export async function cancelRun(
   client: Client,
   run: string,
   request?: { actor: string; reason: string },
+  onSent?: OnUpdateSent,
 ): Promise<void> {
   const handle = client.workflow.getHandle(run)
   const { status, type } = await handle.describe()
@@ -244,8 +246,9 @@ export async function cancelRun(
       object: run,
       next: `holdfast run show ${quoteShellArg(run)}`,
     })
-  if (request && needsAbort(type)) return void (await updateRun(client, run, 'abort', request))
+  if (request && needsAbort(type)) return void (await updateRun(client, run, 'abort', request, onSent))
   const { view } = await describeRun(client, run)
+  onSent?.()
   if (view?.isCancellable) return void (await handle.cancel())
   if (needsAbort(type))
     throw errors.inputInvalid(`Cannot cancel a ${type} without a reason`, {

@@ -16,7 +16,7 @@ import {
   messageOf,
   readFailureParts,
 } from '../../core/errors.ts'
-import { missingNamespace } from '../../util/network/temporal-connection.ts'
+import { missingNamespace, refusedCall } from '../../util/network/temporal-connection.ts'
 import { type Failure, createFailure as failure } from './plain-failure.ts'
 import { describeTimeout } from '../../core/timeouts.ts'
 
@@ -36,7 +36,7 @@ export function toFailure(error: unknown): Failure {
       next,
     })
   }
-  const cause = missingNamespace(error) ?? findRootCause(error)
+  const cause = missingNamespace(error) ?? refusedCall(findRootCause(error)) ?? findRootCause(error)
   const rootCause = cause instanceof ApplicationFailure ? cause : explainFullDisk(cause)
   if (rootCause instanceof HoldfastError) return failure(rootCause.code, rootCause.message, rootCause)
   if (rootCause instanceof ApplicationFailure && isErrorCode(rootCause.type)) {

@@ -13,13 +13,16 @@ import { type ClientConnectConfig, loadClientConnectConfig } from '@temporalio/e
 import { until } from '../concurrency/wait.ts'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { callPeer, probePort } from './circuit-breaker.ts'
+import { findTlsProblem, HTTP2_PREFACE } from './temporal-tls.ts'
 import { findListenerUid } from '../process/socket-owner.mjs'
 import type { ProbeAnswer } from '../../core/timeouts.ts'
 
 /** gRPC status codes. */
 const CANCELLED = 1
 const NOT_FOUND = 5
+const PERMISSION_DENIED = 7
 const UNAVAILABLE = 14
+const UNAUTHENTICATED = 16
 
 const MISSING_NAMESPACE = /Namespace (\S+) is not found/
 
@@ -57,12 +60,31 @@ export async function connectClient(
 ): Promise<Client> {
   const settings = connectionSettings(address, standby)
   try {
-    const interceptors = [confirmMissingNamespace(() => probeNamespace(connection, namespace))]
+    const interceptors = [nameRefusedCall, confirmMissingNamespace(() => probeNamespace(connection, namespace))]
     const connection: Connection = await openConnection({ ...settings, interceptors }, signal)
     return new Client({ connection, namespace })
   } catch (cause) {
-    throw temporalUnreachableError(address, cause, standby)
+    throw signal?.aborted
+      ? temporalUnreachableError(address, cause, standby)
+      : await explainFailedConnection({ address, standby }, cause)
   }
+}
+
+/** Returns the error for a connection that has failed, after a test of whether TLS or a missing right is the cause. */
+export async function explainFailedConnection(
+  { address, standby }: Omit<TemporalEndpoint, 'namespace'>,
+  cause: unknown,
+): Promise<HoldfastError> {
+  const refusal = refusedCall(cause)
+  if (refusal) return refusal
+  const problem = await findTlsProblem(parseAddress(address), connectionSettings(address, standby))
+  if (!problem) return temporalUnreachableError(address, cause, standby)
+  const { reason, next } = problem
+  return errors.temporalUnreachable(`Cannot connect to Temporal at ${address}: ${reason}`, {
+    object: address,
+    next,
+    cause,
+  })
 }
 
 /**
@@ -156,6 +178,35 @@ function confirmMissingNamespace(probe: () => Promise<ProbeAnswer>): Interceptor
   }
 }
 
+/** Adds the name of the call to a refusal. Temporal says only "Request unauthorized". */
+const nameRefusedCall: Interceptor = (options, nextCall) => {
+  const call = nextCall(options) as ReturnType<Interceptor>
+  const start = call.start.bind(call)
+  call.start = (metadata, listener) =>
+    start(metadata, {
+      onReceiveMetadata: (headers) => listener?.onReceiveMetadata?.(headers),
+      onReceiveMessage: (message) => listener?.onReceiveMessage?.(message),
+      onReceiveStatus(status) {
+        const name = options.method_definition.path.split('/').at(-1)
+        const details = status.code === PERMISSION_DENIED ? `the call ${name}: ${status.details}` : status.details
+        listener?.onReceiveStatus?.({ ...status, details })
+      },
+    })
+  return call
+}
+
+/** Converts Temporal's refusal of a call or of the credentials to TEMPORAL_DENIED. Returns undefined for other errors. */
+export function refusedCall(error: unknown): HoldfastError | undefined {
+  if (!isGrpcServiceError(error)) return undefined
+  const reason = error.details || error.message
+  if (error.code === PERMISSION_DENIED) return errors.temporalDenied(`Temporal refuses ${reason}`, { cause: error })
+  if (error.code !== UNAUTHENTICATED) return undefined
+  return errors.temporalDenied(`Temporal does not accept the credentials: ${reason}`, {
+    next: 'check TEMPORAL_API_KEY, or the client certificate (docs/cluster.md#rights)',
+    cause: error,
+  })
+}
+
 function createCancelledCall(details: string): GrpcCall {
   const ignore = () => {}
   return {
@@ -178,11 +229,6 @@ export function parseAddress(address: string): { host: string; port: number } {
   const [, host = '', port = 7233] = /^\[?(.*?)\]?(?::(\d+))?$/.exec(address) ?? []
   return { host, port: Number(port) }
 }
-
-/**
- * The start of an HTTP/2 connection. A server answers it with its settings, or closes the connection if it expects TLS.
- */
-const HTTP2_PREFACE = Buffer.from('PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n')
 
 /**
  * Runs requests to a Temporal server under its circuit breaker.

@@ -86,7 +86,9 @@ export function addFormRoutes(server: FastifyInstance, { client, config, service
   const options = { config: { role: 'operator' } } as const
   server.post<FormRequest>('/runs/:run/confirm', options, async ({ params: { run }, body, person }, reply) => {
     const confirmation = { ...toActor(person), preview: Number(body?.['preview']) }
-    await confirmRun(await client(), run, confirmation, (...request) => requireRoleToConfirm(person, ...request))
+    await confirmRun(await client(), run, confirmation, {
+      authorize: (...request) => requireRoleToConfirm(person, ...request),
+    })
     return reply.redirect(runPagePath(run), 303)
   })
 

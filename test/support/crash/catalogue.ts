@@ -69,6 +69,7 @@ export const EXEMPT_WORKFLOWS: Readonly<Record<string, string>> = {
   writeDeferredRecord: 'only writes an audit record, and retries without a limit',
   expectedRecords: 'has no activities, and never ends; it runs during the crashes of every scenario',
   livenessProbe: 'has no activities, and never ends',
+  storedValue: 'has no activities, and never ends',
   streamWal: 'never ends; test/e2e/continuous.slow.test.ts kills its worker',
   watchGroups: 'only reads, and never ends; it runs during the crashes of every scenario with a failover group',
   resourceLock: 'runs no activity; every other scenario acquires and releases locks during its crashes',

@@ -218,6 +218,7 @@ async function terminateAllRuns(client: Client): Promise<void> {
 async function openRuns(client: Client): Promise<string[]> {
   const open: string[] = []
   for await (const { type, workflowId } of client.workflow.list({ query: 'ExecutionStatus = "Running"' }))
-    if (!['watchGroups', 'expectedRecords', 'livenessProbe'].includes(type)) open.push(`open run ${type} ${workflowId}`)
+    if (!['watchGroups', 'expectedRecords', 'livenessProbe', 'storedValue'].includes(type))
+      open.push(`open run ${type} ${workflowId}`)
   return open
 }

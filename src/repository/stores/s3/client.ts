@@ -123,7 +123,10 @@ function leaveBodiesUnsigned(client: S3Client): void {
 }
 
 /** S3 sends the errors about tokens with the status 400. */
+/** versitygw 1.8 answers an unknown access key with this error and the status 404, as if the object were missing. */
+const UNKNOWN_USER_ERROR = 'XAdminUserNotFound'
 const REJECTED_KEY_ERRORS = new Set([
+  UNKNOWN_USER_ERROR,
   'InvalidAccessKeyId',
   'SignatureDoesNotMatch',
   'ExpiredToken',
@@ -158,7 +161,7 @@ export function parseS3Error(error: unknown) {
   return {
     name,
     message: messageOf(error),
-    status: $metadata?.httpStatusCode,
+    status: name === UNKNOWN_USER_ERROR ? 403 : $metadata?.httpStatusCode,
     network: typeof code === 'string' ? code : undefined,
   }
 }

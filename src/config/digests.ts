@@ -1,0 +1,174 @@
+/**
+ * Computes digests of the settings on which all workers must agree. No secret enters a digest, and neither does a
+ * setting that may differ between machines, such as the path of a key, of a program or of a scratch directory.
+ */
+import { hash } from 'node:crypto'
+import canonicalize from 'canonicalize'
+import type { SourceTraits } from '../driver-kit/description.ts'
+import { commonSourceFields } from '../driver-kit/source-config.ts'
+import { getTraits } from '../drivers/registry.ts'
+import { parseAnyConnection } from '../postgres/connection/conninfo.ts'
+import { resolveSecret } from '../util/settings/secrets.ts'
+import { mapSettings } from '../util/settings/setting-kinds.ts'
+import { listWrittenSources } from './discovery/server-sources.ts'
+import { listReplicaTargets, listSourceRepositories } from './lookup.ts'
+import { listGroupServers } from './nodes.ts'
+import { type Config, type FailoverGroupConfig, type SourceConfig, sourceSchema } from './schema.ts'
+import { findSourceGroup } from './sites.ts'
+
+const SOURCE_PARTS = ['server', 'contents', 'repositories', 'retention', 'encryption keys'] as const
+/** A group of settings of a source. Messages use these names. */
+export type SourcePart = (typeof SOURCE_PARTS)[number]
+
+/** The digest of each part of a source. `server` is absent if this machine cannot read the secret that names it. */
+export type SourceDigests = Partial<Record<SourcePart, string>>
+/** The digests of each source of the configuration file, by name. */
+export type ConfigDigests = Record<string, SourceDigests>
+
+/** The settings of drivers that belong to another part, or that change only how a backup is taken or checked. */
+const NON_CONTENT_SETTINGS = [
+  ...Object.keys(commonSourceFields),
+  ...['schedules', 'pitrWindow', 'keepSnapshots', 'nodes', 'ssh', 'restore', 'verify', 'warmStandby'],
+  ...['jobs', 'concurrency', 'compressionLevel', 'timeout', 'timeouts', 'startFast', 'trialStart'],
+  ...['env', 'osUser', 'programs', 'scratch', 'service', 'patroni', 'tls'],
+]
+
+/** Stands for a secret reference that was not resolved. */
+const UNRESOLVED = 'holdfast-unresolved'
+
+const digest = (value: unknown): string => hash('sha256', canonicalize(value) ?? '').slice(0, 12)
+
+/** Returns the name under which the configuration file has a source. For a discovered database, that is its server's. */
+export const getWrittenName = ({ discovered }: Config, source: string): string =>
+  discovered?.get(source)?.server ?? source
+
+/** Returns the digests of all sources of the configuration file. Connects to no server. */
+export async function digestConfig(config: Config): Promise<ConfigDigests> {
+  const sources = Object.entries(listWrittenSources(config))
+  return Object.fromEntries(
+    await Promise.all(sources.map(async ([name, source]) => [name, await digestSettings(config, name, source)])),
+  )
+}
+
+/** Returns the digests of one source of the configuration file, or undefined if the file lacks it. */
+export async function digestSource(config: Config, name: string): Promise<SourceDigests | undefined> {
+  const source = listWrittenSources(config)[name]
+  return source && digestSettings(config, name, source)
+}
+
+/** Lists the parts in which a source differs. A part that one side does not know is not compared. */
+export const listDifferingParts = (expected: SourceDigests, actual: SourceDigests | undefined): SourcePart[] =>
+  SOURCE_PARTS.filter((part) => !actual || (expected[part] && actual[part] && expected[part] !== actual[part]))
+
+async function digestSettings(config: Config, name: string, source: SourceConfig): Promise<SourceDigests> {
+  const { archives = [], pitrWindow } = getTraits(source)
+  const server = await digestSourceServer(config, name, source)
+  const plain = mapSettings(sourceSchema, source, ({ kind, value }) => (kind ? undefined : value))
+  const repositories = listSourceRepositories(source).map((repository) => config.repositories[repository])
+  const { recipients, breakGlass } = config.encryption
+  return {
+    ...(server && { server }),
+    contents: digest(Object.fromEntries(Object.entries(plain).filter(([key]) => !NON_CONTENT_SETTINGS.includes(key)))),
+    // The ID identifies a repository, whose path or endpoint may differ between machines.
+    repositories: digest([
+      listSourceRepositories(source),
+      repositories.map((repository) => repository?.id),
+      archives.map((archive) => config.archives[archive]?.repository),
+    ]),
+    retention: digest({
+      rules: [source.retention, source.schedules, pitrWindow, 'keepSnapshots' in source && source.keepSnapshots],
+      replicas: listReplicaTargets(source).map(({ kinds, newest, wal }) => ({ kinds, newest, wal })),
+      archives: archives.map((archive) => config.archives[archive]?.keepWithin),
+      transitions: repositories.map(
+        (repository) => repository && 'transitions' in repository && repository.transitions,
+      ),
+    }),
+    'encryption keys': digest([recipients.toSorted(), breakGlass]),
+  }
+}
+
+/** The names that a step acts on. With `server`, the source is only the origin of the data. */
+export interface TargetNames {
+  source?: string
+  server?: string
+  group?: string
+}
+
+/**
+ * Returns the digest of the live system that a step changes, by its place in the configuration, such as `sources.shop`.
+ * The result is empty if the system is unknown to this machine.
+ */
+export async function digestTarget(config: Config, { source, server, group }: TargetNames) {
+  const toEntry = (key: string, value: string | undefined): Record<string, string> => (value ? { [key]: value } : {})
+  if (server !== undefined) {
+    const settings = config.servers[server]
+    const location = settings && (await locateDatabase(settings))
+    // The database of the connection is only the one to log in to.
+    return toEntry(`servers.${server}`, location && digest({ ...location, dbname: undefined }))
+  }
+  if (source !== undefined) {
+    const settings = config.sources[source]
+    return toEntry(`sources.${source}`, settings && (await digestSourceServer(config, source, settings)))
+  }
+  const settings = config.failoverGroups[group ?? '']
+  return toEntry(`failoverGroups.${group}`, settings && digest(locateSites(settings)))
+}
+
+async function digestSourceServer(config: Config, name: string, source: SourceConfig): Promise<string | undefined> {
+  const { path, urls = [], nodes, ...traits } = getTraits(source)
+  const database = traits.connection === undefined ? {} : await locateDatabase(traits)
+  const servers = await Promise.all(urls.map((url) => readWithoutSecrets(url, omitLogin)))
+  if (!database || servers.includes(undefined)) return undefined
+
+  // With a failover group or nodes, the current primary replaces the address in the connection string.
+  const group = findSourceGroup(config, name)
+  const members = group ? locateSites(group) : nodes?.map(({ host, address }) => [host, address])
+  const location = members ? { members, dbname: 'dbname' in database && database.dbname } : database
+  const overrides = Object.entries(config.serverSources?.get(name)?.settings.allDatabases?.settings ?? {})
+  const elsewhere = await Promise.all(
+    overrides.flatMap(([database, own]) =>
+      own.connection ? locateDatabase(own).then((found) => [database, found]) : [],
+    ),
+  )
+  if (elsewhere.some(([, found]) => !found)) return undefined
+  const dataDir = 'dataDir' in source ? source.dataDir : undefined
+  return digest({ driver: source.driver, worker: source.host, location, elsewhere, servers, path, dataDir })
+}
+
+const locateSites = (group: FailoverGroupConfig) =>
+  listGroupServers(group)
+    .map(({ site, host, address, port, dataDir }) => [site, host, address, port, dataDir].join(' '))
+    .sort()
+
+/** Returns the host, port and database of a libpq connection string, with the defaults of the environment. */
+function locateDatabase({ connection = '', ssh }: Pick<SourceTraits, 'connection' | 'ssh'>) {
+  const { PGHOST, PGPORT, PGDATABASE } = process.env
+  return readWithoutSecrets(connection, (text) => {
+    const { host, hostaddr, port, dbname } = parseAnyConnection(text)
+    return {
+      host: hostaddr || host || PGHOST || 'localhost',
+      port: port || PGPORT || '5432',
+      dbname: dbname || PGDATABASE,
+      bastion: ssh?.host,
+    }
+  })
+}
+
+/** Returns a URL without its login, query and fragment. */
+const omitLogin = (url: string): string => url.replace(/^(\w+:\/\/)?.*@/, '$1').replace(/[?#].*/, '')
+
+/**
+ * Extracts the parts of an address that are no secret. Its references are resolved only if those parts depend on them,
+ * so a machine without the password gets the same result. Returns undefined if a needed reference cannot be resolved.
+ */
+async function readWithoutSecrets<T>(address: string, extract: (text: string) => T): Promise<T | undefined> {
+  try {
+    const parts = extract(address.replace(/\$\{[^}]*\}/g, UNRESOLVED))
+    if (!JSON.stringify(parts).includes(UNRESOLVED)) return parts
+  } catch {
+    // The reference stands for the whole address, or for several parameters.
+  }
+  return resolveSecret(address)
+    .then((text) => extract(text.trim()))
+    .catch(() => undefined)
+}
