@@ -35,6 +35,7 @@ import {
   repeat,
   keepProgramsPublished,
 } from './background-tasks.ts'
+import { reportIgnoredVariables } from './container-variables.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { listLocalRoles } from './local-roles.ts'
 import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
@@ -220,6 +221,7 @@ async function publishConfig(
   options: UpOptions,
 ): Promise<void> {
   await updateProblem(client, 'configRejected', configNotice)
+  await reportIgnoredVariables(client, config, options.report)
   await recordAppliedConfig(client, config)
   if (!options.hasSchedules) return
   await reconcileSchedules(client, config, { dryRun: false }).catch((error: unknown) => {
@@ -283,6 +285,7 @@ async function reload(installation: Installation, options: UpOptions): Promise<b
     return false
   }
   const { config } = installation
+  await reportIgnoredVariables(temporal.client, config, report)
   try {
     await recordAppliedConfig(temporal.client, config)
     if (hasSchedules) await reconcileSchedules(temporal.client, config, { dryRun: false })

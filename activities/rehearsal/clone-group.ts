@@ -20,7 +20,7 @@ import { SCRATCH_USER } from '../../src/util/process/launch.ts'
 import { findPrimarySite, getSourceConfigOnHost } from '../backup/source-host.ts'
 import { getFailoverGroup, getOtherSiteName, resolveSite } from '../failover/resolve-site.ts'
 import { instanceDir, withAttemptInstance } from '../restore/instance-dirs.ts'
-import { type InstanceRecord, writeInstanceRecord } from '../restore/instance-records.ts'
+import { getRepositoryId, type InstanceRecord, writeInstanceRecord } from '../restore/instance-records.ts'
 import { type AttemptContext, withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
@@ -233,7 +233,13 @@ async function cloneGroup(
   const requested = { dir: instanceDir(services, source, request.instance), instance: request.instance }
   return withAttemptInstance(context, driver, requested, async ({ dir, instance }) => {
     const times = { createdAt: new Date().toISOString(), expiresAt: new Date(Date.now() + EXPIRY_MS).toISOString() }
-    const origin = { source, host, recoveryPoint: id, unfinishedRunId: runId }
+    const origin = {
+      source,
+      host,
+      recoveryPoint: id,
+      unfinishedRunId: runId,
+      repositoryId: getRepositoryId(services, source),
+    }
     const record: InstanceRecord = { ...origin, ...times, dir, instance, connect: '', serverNames: [] }
     // The name server starts before the restore, so that its failure does not waste hours.
     const onCreated = async () => {

@@ -32,11 +32,10 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
   postgres?: { connection: string; nextTransaction?: string }
   /** The ID of the run that is restoring the instance. Absent once the restore has finished. */
   unfinishedRunId?: string
-  /**
-   * For a retired source: the ID of its repository, which tells the instance from those of other installations on this
-   * machine.
-   */
-  retiredIn?: string
+  /** The ID of the source's repository, which tells the instance from those of other installations on this machine. */
+  repositoryId?: string
+  /** True if the source is no longer in the configuration. */
+  isRetired?: boolean
   /**
    * For a rehearsal: the failover group that runs in `dir`, with its generated passwords. Such an instance always stays
    * unfinished.
@@ -70,7 +69,6 @@ export async function recordInstance(
   const reason = config.instanceExpiry ? 'instanceExpiry is never' : 'Holdfast cannot detect changes to it'
   const lifetime = expiry === 'never' ? { keptBecause: reason } : { expiresAt: addToNow(expiry) }
   const createdAt = new Date().toISOString()
-  const retiredIn = services.retiredSource && services.config.repositories[config.repository]?.id
   await writeInstanceRecord({
     ...origin,
     ...lifetime,
@@ -80,7 +78,8 @@ export async function recordInstance(
     createdAt,
     serverNames,
     postgres,
-    retiredIn,
+    repositoryId: getRepositoryId(services, origin.source),
+    isRetired: Boolean(services.retiredSource) || undefined,
   })
   return lifetime.expiresAt
 }
@@ -90,16 +89,25 @@ export async function recordInstance(
  * remove it.
  */
 export function recordUnfinishedInstance(
+  services: Services,
   { host, runId }: AttemptContext,
-  source: string,
-  recoveryPoint: string,
-  dir: string,
+  { source, recoveryPoint, dir }: Pick<InstanceRecord, 'source' | 'recoveryPoint' | 'dir'>,
   expiry: string = DEFAULT_INSTANCE_EXPIRY,
 ) {
   const times = { createdAt: new Date().toISOString(), expiresAt: addToNow(expiry) }
-  const origin = { source, host, recoveryPoint, unfinishedRunId: runId }
+  const origin = {
+    source,
+    host,
+    recoveryPoint,
+    unfinishedRunId: runId,
+    repositoryId: getRepositoryId(services, source),
+  }
   return writeInstanceRecord({ ...origin, ...times, instance: basename(dir), dir, connect: '', serverNames: [] })
 }
+
+/** Returns the ID of a source's repository, if the configuration has one. */
+export const getRepositoryId = ({ config }: Services, source: string): string | undefined =>
+  config.repositories[getSourceConfig(config, source).repository]?.id
 
 const addToNow = (duration: string): string => new Date(Date.now() + parseDurationMs(duration)).toISOString()
 
@@ -138,8 +146,8 @@ export async function listInstanceRecords(
   const sourcesByRoot = Map.groupBy(Object.entries(config.sources), ([, source]) => services.scratchRoot(source))
   const retiredRoot = services.scratchRoot(buildRetiredSettings(config))
   if (!sourcesByRoot.has(retiredRoot)) sourcesByRoot.set(retiredRoot, [])
-  const isRetiredHere = ({ retiredIn }: InstanceRecord) =>
-    retiredIn && Object.values(config.repositories).some(({ id }) => id === retiredIn)
+  const isOwn = ({ repositoryId, isRetired }: InstanceRecord) =>
+    repositoryId ? Object.values(config.repositories).some(({ id }) => id === repositoryId) : !isRetired
   const records: InstanceRecord[] = []
   for (const [root, sources] of sourcesByRoot)
     for (const entry of await readdir(root, { withFileTypes: true }).catch(ifMissing([]))) {
@@ -147,8 +155,8 @@ export async function listInstanceRecords(
         entry.isDirectory() && INSTANCE_NAME.test(entry.name)
           ? await readInstanceRecord(join(root, entry.name))
           : undefined
-      if (!record || !hosts.includes(record.host)) continue
-      if (sources.some(([name]) => name === record.source) || isRetiredHere(record)) records.push(record)
+      if (!record || !hosts.includes(record.host) || !isOwn(record)) continue
+      if (sources.some(([name]) => name === record.source) || record.isRetired) records.push(record)
     }
   return records
 }

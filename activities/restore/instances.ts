@@ -48,7 +48,7 @@ export function createInstanceActivities(services: Services) {
         ({ unfinishedRunId }) => !unfinishedRunId,
       )
       return Array.fromAsync(finished, async (record) => {
-        const { dir, serverNames, postgres, retiredIn, ...listed } = record
+        const { dir, serverNames, postgres, repositoryId, isRetired, ...listed } = record
         return { ...listed, state: await inspectState(record) }
       })
     },
@@ -166,7 +166,7 @@ async function expireInstance(services: Services, record: InstanceRecord | undef
   // An unfinished instance cannot have been used.
   if (!unfinishedRunId && (await keepIfChanged(record))) return
   if (!isDue || (await hasOpenRun(services, record))) return
-  const driver = await (record.retiredIn
+  const driver = await (record.isRetired
     ? openRetiredDriver(services, source)
     : services.repositoryDriver(source, host))
   // A client may have connected or written during the requests above.

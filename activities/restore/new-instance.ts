@@ -75,7 +75,7 @@ export async function restoreToNewInstance(
   const limit = tables && limitRestoredRows(services, manifest, { ...input, tables, relatedTables }, signal)
 
   return withAttemptInstance(context, driver, { dir: baseDir, instance: input.instance }, async ({ dir, instance }) => {
-    const onCreated = () => recordUnfinishedInstance(context, source, id, dir)
+    const onCreated = () => recordUnfinishedInstance(services, context, { source, recoveryPoint: id, dir })
     const to = replay && { timeline: replay.timeline, ...replay.target }
     const request = { dir, onCreated, options, to, promote: replay?.promote ?? true, filterRows: limit?.filterRows }
     const restored = await driver.restore(context, manifest, artifacts, request).catch((error: unknown) => {

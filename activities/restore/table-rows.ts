@@ -145,7 +145,7 @@ export const createSearchActivities = (services: Services) => ({
       const instance = `restore-${runId.slice(-12)}s`
       const location = { instance, dir: instanceDir(services, source, instance) }
       return withAttemptInstance(context, driver, location, async ({ dir }) => {
-        const onCreated = () => recordUnfinishedInstance(context, source, id, dir)
+        const onCreated = () => recordUnfinishedInstance(services, context, { source, recoveryPoint: id, dir })
         const restore = { dir, onCreated, options: { tables }, filterRows: skipAllRows }
         const { target } = await driver.restore(context, manifest, artifacts, restore)
 

@@ -195,7 +195,7 @@ async function withScratchJob<T>(
   const driver = await services.repositoryDriver(source, context.host)
   const location = { instance, dir: instanceDir(services, source, instance + letter) }
   return withAttemptInstance(context, driver, location, async ({ dir }) => {
-    const onCreated = () => recordUnfinishedInstance(context, source, instance, dir)
+    const onCreated = () => recordUnfinishedInstance(services, context, { source, recoveryPoint: instance, dir })
     await createMarkedDir(dir).then(onCreated)
     const result = await use({ ...toCollectorOptions(services), ...context, dir, onCreated })
     await removeMarkedDir(dir)
@@ -220,7 +220,8 @@ async function provideStates(
   const { lsn, time, isPartial } = candidate
   const names = tables.map((name) => name.replace(/^public\./, '')).sort()
   const key = hash('sha256', JSON.stringify([source, found.window.systemId, lsn, time, isPartial, names, withRelated]))
-  const keep = (dir: string) => recordUnfinishedInstance(context, source, key, dir, STATES_EXPIRY)
+  const keep = (dir: string) =>
+    recordUnfinishedInstance(services, context, { source, recoveryPoint: key, dir }, STATES_EXPIRY)
 
   for (const { dir, recoveryPoint, expiresAt = '' } of await listInstanceRecords(services, [context.host])) {
     const isUsable = recoveryPoint === key && Date.parse(expiresAt) > Date.now()

@@ -155,7 +155,7 @@ async function replayRange(job: ReplayJob, range: PlannedRange): Promise<Outcome
   for (let earlier = 1; earlier < context.attempt; earlier += 1) await driver.destroy({ dir: getDir(earlier) })
   const dir = getDir(context.attempt)
   try {
-    const onCreated = () => recordUnfinishedInstance(context, source, manifest.id, dir)
+    const onCreated = () => recordUnfinishedInstance(services, context, { source, recoveryPoint: manifest.id, dir })
     const { stoppedAt } = await driver.restore(context, manifest, artifacts, { dir, onCreated, to: range.target })
     return { range, until: selectLater(range.since, stoppedAt?.time) }
   } finally {

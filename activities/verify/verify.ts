@@ -226,7 +226,8 @@ async function restoreAndCompare(job: VerificationJob, depth: 'restore' | 'full'
   await mkdir(dir, { recursive: true, mode: 0o755 })
   let isKept = false
   try {
-    const onCreated = () => recordUnfinishedInstance(context, job.source, job.id, dir)
+    const onCreated = () =>
+      recordUnfinishedInstance(services, context, { source: job.source, recoveryPoint: job.id, dir })
     const restored = await driver
       .restore(context, manifest, artifacts, { dir, onCreated, depth })
       .catch(toFailedCheck(context, 'restore'))

@@ -9,16 +9,18 @@ image:
 # The name of your Secret. Its keys are files in /secrets. The first start needs the key "connection".
 secret: holdfast
 
+# The next three values shape the holdfast.yaml that the first start writes. If they differ from it later, the status says so.
 # Where the first start creates the repository, like s3://bucket/prefix.
 repository: ""
 
 # If true, the first start schedules a backup every 15 minutes instead of once a day.
-frequent: false
+frequent: null
 
 # If true, the first start also sets up WAL streaming. Prepare the server as in docs/streaming.md.
-continuous: false
+continuous: null
 
-# Environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or https_proxy.
+# Environment variables, such as AWS_REGION, AWS_ENDPOINT_URL or https_proxy. A value is a text, or a "valueFrom"
+# like { secretKeyRef: { name: temporal, key: apiKey } }.
 env: {}
 
 # The contents of holdfast.yaml. If empty, the first start writes that file and the keys to the volume.
@@ -41,6 +43,10 @@ scalableWorkloads: []
 serviceAccount:
   annotations: {}
 
+# Added to all pods.
+podLabels: {}
+podAnnotations: {}
+
 # Added to the pod specification, such as nodeSelector, tolerations, initContainers or volumes. Not for hostWorkers.
 pod: {}
 volumeMounts: []
@@ -48,8 +54,8 @@ volumeMounts: []
 # With an address, Holdfast uses your Temporal cluster and runs separate workers. This needs "config".
 temporal:
   address: ""
-  namespace: default
-dataWorkers: 2
+  namespace: null # by default, that of "config", or "default"
+dataWorkers: null # 2 by default
 
 # A worker for each "host" of a source, with its own "pod" and "volumeMounts". This needs temporal.address.
 hostWorkers: {}

@@ -12,7 +12,7 @@ import { requireOwnCluster, startCluster } from './cluster.ts'
 import { buildImages, IMAGES } from './images.ts'
 import { type ClusterAccess, createClient } from './namespace.ts'
 import { SCENARIOS } from './scenarios.ts'
-import { startS3 } from './servers.ts'
+import { S3_KEYS, startS3 } from './servers.ts'
 
 const USAGE = `npm run kubernetes [-- SCENARIO …] [--kubeconfig FILE --context NAME] [--keep]
 By default, builds the images and starts a cluster of its own, which needs root and cgroup v1.
@@ -73,14 +73,15 @@ async function runScenarios(): Promise<boolean> {
     )
     return namespace
   }
-  const endpoint = await startS3(await createNamespace('s3'))
+  const s3 = await startS3(await createNamespace('s3'))
 
   const selected = Object.entries(SCENARIOS).filter(([name]) => positionals.length === 0 || positionals.includes(name))
   let passed = 0
   for (const [name, scenario] of selected) {
     const namespace = await createNamespace(name)
     try {
-      await scenario({ namespace, endpoint, say: (line) => say(`${name}: ${line}`) })
+      await s3.setSecretKey(S3_KEYS.secretAccessKey)
+      await scenario({ namespace, s3, say: (line) => say(`${name}: ${line}`) })
       passed += 1
     } catch (error) {
       const logs = ['logs', '--selector=app.kubernetes.io/name=holdfast', '--all-containers', '--prefix', '--tail=15']

@@ -12,6 +12,7 @@ import {
   PASSWORD,
   REPLAY_SECONDS,
   S3_KEYS,
+  type S3Server,
   selectStored,
   startPostgres,
   startWorkload,
@@ -21,7 +22,7 @@ import {
 /** An empty namespace, and an S3 server outside of it. */
 interface Bed {
   namespace: NamespaceClient
-  endpoint: string
+  s3: S3Server
   say(line: string): void
 }
 
@@ -32,20 +33,29 @@ const WITH_PASSPHRASE = ['env', `HOLDFAST_KIT_PASSPHRASE=${PASSWORD}`, 'holdfast
 
 /** The default installation, from its first start to the loss of its namespace. */
 async function runSinglePod(bed: Bed): Promise<void> {
-  const { namespace, endpoint, say } = bed
+  const { namespace, s3, say } = bed
   const { holdfast, kubectl, exec, install } = namespace
   const connection = await startPostgres(namespace)
   const writer = await startWriter(namespace, connection)
   await namespace.sql('create table invoices as select generate_series(1, 1000) as id')
 
-  const values = { repository: `s3://backups/${namespace.name}`, env: { AWS_ENDPOINT_URL: endpoint } }
+  const values = {
+    repository: `s3://backups/${namespace.name}`,
+    continuous: true,
+    env: { AWS_ENDPOINT_URL: s3.endpoint },
+  }
   await namespace.createSecret({ connection, ...S3_KEYS })
   assert.match(await install(values), /holdfast keys export/)
   const readOutcome = async () => /shop: the first backup.*/.exec(await kubectl('logs', POD))?.[0]
   assert.match(await waitFor('the first backup', readOutcome), /is verified/)
-  say('installed, and the first backup is verified')
+  await waitFor('the base backup', async () =>
+    /whole-server: the first backup is verified/.test(await kubectl('logs', POD)),
+  )
+  assert.doesNotMatch(await kubectl('logs', POD), /Only the first start/)
+  say('installed with streaming, and the first backups are verified')
 
   await restoreTable(bed)
+  await refuseSettings(bed, values)
 
   // The page may be published, but no port of the embedded Temporal.
   await install({ ...values, ingress: { enabled: true, host: 'holdfast.example.com' } })
@@ -57,22 +67,53 @@ async function runSinglePod(bed: Bed): Promise<void> {
   assert.deepEqual(published, [8600])
   say('helm upgrade kept the backups, and published only the page')
 
-  await namespace.helm('uninstall', 'holdfast', '--wait', '--cascade=foreground')
+  assert.match(await namespace.helm('uninstall', 'holdfast', '--wait', '--cascade=foreground'), /replication-slot/)
   // Helm can return before the deletion has ended, and would then install into the terminating Deployment.
   await kubectl('delete', 'deployment/holdfast', '--ignore-not-found', '--cascade=foreground', '--wait')
   await install(values)
   await holdfast('verify', 'shop')
-  say('helm uninstall kept the keys and the backups')
+  say('helm uninstall kept the keys and the backups, and named the replication slot')
 
-  const commits = await writer.listCommits()
-  await holdfast('backup', 'shop')
+  await recoverFromKit(bed, writer)
+}
+
+/** Upgrades with values that cannot take effect, and with too little memory for the kit's passphrase. */
+async function refuseSettings({ namespace: { install, kubectl, holdfast, exec }, say }: Bed, values: object) {
+  const resources = { requests: { memory: '256Mi' }, limits: { memory: '512Mi' } }
+  await install({ ...values, repository: 's3://backups/elsewhere', frequent: true, resources })
+  const warning = /HOLDFAST_REPOSITORY is s3:\/\/backups\/elsewhere.*HOLDFAST_FREQUENT is true/s
+  await waitFor('the warning', async () => warning.test(await kubectl('logs', POD)))
+  await assert.rejects(exec(POD, ...WITH_PASSPHRASE, 'keys', 'export', '/tmp/kit.age'), /MEMORY_SHORT/)
+  assert.equal(
+    await kubectl('get', 'pods', '--selector=app.kubernetes.io/component=server', '--output=jsonpath={..restartCount}'),
+    '0',
+  )
+  say('keys export refuses to exceed a limit of 512Mi, and the pod goes on')
+
+  await install({ ...values, frequent: true })
+  const readStatus = () => holdfast('status').catch(String)
+  await waitFor('the status', async () => /HOLDFAST_FREQUENT is true/.test(await readStatus()))
+  say('the log and the status name the values that have no effect')
+}
+
+/** Loses the namespace, and recovers with a kit that has an old key of the store. */
+async function recoverFromKit({ namespace, s3, say }: Bed, writer: Writer): Promise<void> {
+  const { holdfast, kubectl, exec, install, sql } = namespace
   await exec(POD, ...WITH_PASSPHRASE, 'keys', 'export', '/tmp/kit.age')
   const kit = await exec(POD, 'base64', '/tmp/kit.age')
+
+  // No backup has these commits, only the streamed WAL.
+  const commits = await writer.awaitCommits()
+  const isStored = `select write_lsn >= '${await sql('select pg_current_wal_lsn()')}' from pg_stat_replication`
+  await waitFor('the streamed WAL', async () => (await sql(isStored)) === 't')
+  const secretAccessKey = 'replaced-after-a-break-in'
+  await s3.setSecretKey(secretAccessKey)
+  await assert.rejects(holdfast('point', 'list', 'shop'), /\/secrets\/secretAccessKey/)
   await kubectl('delete', 'namespace', namespace.name)
 
   await namespace.create()
   const server = await startPostgres(namespace)
-  await namespace.createSecret({ connection: server, ...S3_KEYS })
+  await namespace.createSecret({ connection: server, ...S3_KEYS, secretAccessKey })
   await install({ recover: true })
   await exec(POD, 'sh', '-c', 'echo "$0" | base64 --decode >/tmp/kit.age', kit)
   await exec(POD, ...WITH_PASSPHRASE, 'recover', '/tmp/kit.age', '--server', toSecretFile('connection'))
@@ -80,7 +121,9 @@ async function runSinglePod(bed: Bed): Promise<void> {
   await install({ recover: false })
   await holdfast('take-over', '--here')
   await holdfast('backup', 'shop', '--verify', 'full')
-  say(`the kit recovered all ${commits.length} backed-up commits after the namespace was deleted, and backups continue`)
+  say(
+    `the kit recovered all ${commits.length} streamed commits after the namespace was deleted and the store's key replaced, and backups continue`,
+  )
 }
 
 async function restoreTable({ namespace: { sql, holdfast, exec }, say }: Bed): Promise<void> {
@@ -104,7 +147,8 @@ const toSecretFile = (name: string): string => `\${file:/secrets/${name}}`
 
 /** Separate workers with a Temporal server, and restores in place. */
 async function runWorkers(bed: Bed): Promise<void> {
-  const { namespace, endpoint, say } = bed
+  const { namespace, s3, say } = bed
+  const { endpoint } = s3
   const temporalServer = 'exec temporal server start-dev --ip 0.0.0.0 --headless'
   const [server, redis, temporal] = await Promise.all([
     startPostgres(namespace),

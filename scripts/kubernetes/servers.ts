@@ -54,13 +54,26 @@ export async function startWorkload(namespace: NamespaceClient, name: string, wo
   return port ? `${await namespace.findAddress(name)}:${port}` : ''
 }
 
-/** Starts SeaweedFS with the bucket `backups`, and returns its endpoint. */
-export async function startS3(namespace: NamespaceClient): Promise<string> {
-  const script = `AWS_ACCESS_KEY_ID=${S3_KEYS.accessKeyId} AWS_SECRET_ACCESS_KEY=${PASSWORD} exec weed server -s3 -dir=/tmp \\
-    -ip=127.0.0.1 -ip.bind=0.0.0.0 -master.telemetry=false -master.volumeSizeLimitMB=256 -volume.max=0`
+export type S3Server = Awaited<ReturnType<typeof startS3>>
+
+/** Starts SeaweedFS with the bucket `backups`. */
+export async function startS3(namespace: NamespaceClient) {
+  // The gateway reads its key at the start, so it is a process of its own.
+  const script = `weed server -filer -dir=/tmp -ip=127.0.0.1 -master.telemetry=false -master.volumeSizeLimitMB=256 -volume.max=0 &
+    echo ${PASSWORD} >/tmp/key
+    while true; do
+      AWS_ACCESS_KEY_ID=${S3_KEYS.accessKeyId} AWS_SECRET_ACCESS_KEY=$(cat /tmp/key) weed s3 -filer=127.0.0.1:8888 -ip.bind=0.0.0.0 &
+      echo $! >/tmp/gateway.pid; wait $! || true
+    done`
   const address = await startWorkload(namespace, 's3', { script, port: 8333 })
   await namespace.exec('s3-0', 'sh', '-c', 'echo s3.bucket.create -name backups | weed shell -master=127.0.0.1:9333')
-  return `http://${address}`
+  const restart = `echo "$0" >/tmp/key; old=$(cat /tmp/gateway.pid); kill -KILL $old
+    until [ "$(cat /tmp/gateway.pid)" != $old ] && (: </dev/tcp/127.0.0.1/8333) 2>/dev/null; do sleep 0.2; done`
+  return {
+    endpoint: `http://${address}`,
+    /** Makes the server accept only this secret key. */
+    setSecretKey: (key: string) => namespace.exec('s3-0', 'bash', '-c', restart, key),
+  }
 }
 
 /** Returns a pgBackRest configuration for a pod that has the repository at `repository`. */
@@ -98,10 +111,17 @@ export async function startPostgres(namespace: NamespaceClient): Promise<string>
   const pgbackrest = 'pgbackrest --config=/tmp/server.conf --stanza=shop'
   const script = `echo '${formatPgbackrestConfig('/mnt')}' >/tmp/server.conf
     export POSTGRES_PASSWORD=${PASSWORD} POSTGRES_DB=shop REPLAY_SECONDS=${REPLAY_SECONDS}
-    exec start-postgres -c archive_mode=on -c 'archive_command=${pgbackrest} archive-push %p'`
+    exec start-postgres -c max_slot_wal_keep_size=1GB -c archive_mode=on -c 'archive_command=${pgbackrest} archive-push %p'`
   const readinessProbe = { exec: { command: ['pg_isready', '--host=127.0.0.1'] }, periodSeconds: 5, timeoutSeconds: 5 }
   const container = { readinessProbe, volumeMounts: listDatabaseMounts('/mnt') }
   const address = await startWorkload(namespace, 'postgres', { script, port: 5432, container, volumes })
+  await namespace.exec(
+    'postgres-0',
+    'sh',
+    '-c',
+    `echo 'host replication all all scram-sha-256' >>${DATA_DIR}/pg_hba.conf`,
+  )
+  await namespace.sql('select pg_reload_conf()')
   await namespace.exec('postgres-0', ...pgbackrest.split(' '), 'stanza-create')
   return `postgres://postgres:${PASSWORD}@${address}/`
 }

@@ -5,7 +5,7 @@
 import type { Client } from '@temporalio/client'
 import { LIVENESS_PROBE } from '../contract/queues-and-roles.ts'
 
-/** The probe has a new event every minute. */
+/** Twice the time between two events of the probe. */
 export const MAX_STALL_MS = 180_000
 const GRPC_NOT_FOUND = 5
 

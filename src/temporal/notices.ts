@@ -17,6 +17,8 @@ export interface Notices {
   stateCreatedAt?: string
   /** Explains why the configuration file is not in use. */
   configRejected?: string
+  /** Names the variables of the container that differ from the configuration file. */
+  variablesIgnored?: string
   /** Names the state folder if its disk is nearly full. */
   stateDiskLow?: string
   /** Explains why a control worker cannot look for the new databases of a server source. */
@@ -37,6 +39,7 @@ const NOTICE_NAMES = [
   'stateLost',
   'stateCreatedAt',
   'configRejected',
+  'variablesIgnored',
   'stateDiskLow',
   'discoveryFailed',
   'standbyUnreachable',

@@ -175,7 +175,7 @@ export function createOverviewCache(collect: () => Promise<Overview>): Refreshin
   // The primary of a failover group can fail at any moment, so a slow collection must not lengthen the pause.
   const canPause = (overview: Overview) => isCompleteOverview(overview) && overview.groups.length === 0
   const cached = createRefreshingCache(collect, REFRESH_INTERVAL_MS, canPause)
-  return { ...cached, read: async () => assessHealth(await cached.read(), Date.now()) }
+  return { ...cached, read: async (maxWaitMs) => assessHealth(await cached.read(maxWaitMs), Date.now()) }
 }
 
 /** Runs the web server until the process receives SIGINT or SIGTERM. */

@@ -21,6 +21,9 @@ const SECURITY_HEADERS = {
 const MAX_BODY_BYTES = 64 * 1024
 const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
 
+/** Prometheus gives up after ten seconds by default, while a call to a Temporal that is down can take a minute. */
+const MAX_SCRAPE_WAIT_MS = 5_000
+
 /**
  * Creates the server without starting it. MCP and the metrics are loaded on first use, which saves memory in most
  * installations.
@@ -46,7 +49,7 @@ export async function createWebServer(context: WebContext): Promise<FastifyInsta
   addMcpRoute(server, context)
   server.get('/metrics', async (_, reply) => {
     const { renderMetrics } = await import('./metrics.ts')
-    const { contentType, text } = await renderMetrics(await context.state.read())
+    const { contentType, text } = await renderMetrics(await context.state.read(MAX_SCRAPE_WAIT_MS))
     return reply.type(contentType).send(text)
   })
   server.get('/healthz', { config: { open: true } }, async (_, reply) => {

@@ -57,7 +57,25 @@ describe.skipIf(!['kube-apiserver', 'etcd', 'kubectl', 'helm'].every(lookUpProgr
     ['secret=holdfast', '--set repository='],
     ['repositry=s3://backups', 'repositry'],
     ['temporal.address=temporal:7233', 'needs config'],
+    ['config.sources.shop.driver=files,frequent=true', 'no effect together with config'],
+    ['repository=s3://backups,dataWorkers=3', 'no effect without temporal.address'],
   ])('refuses the values %s', (values, message) => expect(render(`--set=${values}`)).rejects.toThrow(message))
+
+  it('adds labels, annotations and a variable from a Secret to the pods', async () => {
+    const variable = 'env.TEMPORAL_API_KEY.secretKeyRef'
+    const values = `podLabels.team=data,podAnnotations.owner=ana,${variable}.name=temporal,${variable}.key=apiKey`
+    await apply(await render(EXAMPLE, `--set=${values}`))
+    const { metadata, spec } = JSON.parse(await get('statefulset/holdfast-data', '.spec.template'))
+    expect(metadata).toMatchObject({ labels: { team: 'data' }, annotations: { owner: 'ana' } })
+    const secretKeyRef = { name: 'temporal', key: 'apiKey' }
+    expect(spec.containers[0].env).toContainEqual({ name: 'TEMPORAL_API_KEY', valueFrom: { secretKeyRef } })
+  })
+
+  it('tells a host worker the limit of its emptyDir', async () => {
+    const limit = '.spec.template.spec.containers[0].env[?(@.name=="HOLDFAST_VOLUME_LIMIT")].value'
+    const size = await get('deployment/holdfast-host-postgres', '.spec.template.spec.volumes[*].emptyDir.sizeLimit')
+    expect(await get('deployment/holdfast-host-postgres', limit)).toBe(`/var/lib/holdfast:${size}`)
+  })
 
   it('refuses a worker that could not be scheduled while its server is stopped', async () => {
     const affinity = 'hostWorkers.postgres.pod.affinity.podAffinity.requiredDuringSchedulingIgnoredDuringExecution'

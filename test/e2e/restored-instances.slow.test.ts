@@ -232,7 +232,7 @@ describe('expiry', { timeout: 300_000 }, () => {
     const dir = join(dirname(sibling), 'restore-unfinished')
     const context = { ...createSilentContext(), runId: open.firstExecutionRunId } as AttemptContext
     const { manifest, artifacts } = await openRecoveryPoint(services, { source: 'shop', id }, context.signal)
-    const onCreated = () => recordUnfinishedInstance(context, 'shop', id, dir)
+    const onCreated = () => recordUnfinishedInstance(services, context, { source: 'shop', recoveryPoint: id, dir })
     await (await services.repositoryDriver('shop')).restore(context, manifest, artifacts, { dir, onCreated })
     await expireAfter(25)
     expect([existsSync(dir), await findListed({ instance: 'restore-unfinished' })]).toEqual([true, undefined])

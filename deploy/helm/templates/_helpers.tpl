@@ -17,7 +17,9 @@ app.kubernetes.io/component: {{ last . }}
 {{- $_ := set $access "restoreDirs" (list (print $home "/restored-data")) }}
 {{- $_ := set $access "importDirs" (list (print $home "/to-import")) }}
 {{- $config := mergeOverwrite (dict "access" $access) (deepCopy .Values.config) }}
-{{- if .Values.temporal.address }}{{ $config = mergeOverwrite $config (dict "temporal" .Values.temporal) }}{{ end }}
+{{- range $key, $value := .Values.temporal }}
+{{- if $value }}{{ $config = mergeOverwrite $config (dict "temporal" (dict $key $value)) }}{{ end }}
+{{- end }}
 {{- toYaml $config }}
 {{- end }}
 
@@ -29,9 +31,10 @@ storageClassName: {{ . }}
 {{- end }}
 {{- end }}
 
-{{/* The fields that all containers share. Takes the root context, and the values that have "volumeMounts". */}}
+{{/* The fields that all containers share. Takes the root context, and the values that have "volumeMounts" and "volumeLimit". */}}
 {{- define "holdfast.container" -}}
 {{- $root := first . }}
+{{- $own := last . }}
 {{- with $root.Values -}}
 image: {{ .image.repository }}:{{ .image.tag | default $root.Chart.AppVersion }}
 imagePullPolicy: {{ .image.pullPolicy }}
@@ -44,12 +47,15 @@ env:
   {{- if .config }}
   - { name: HOLDFAST_CONFIG, value: /etc/holdfast/holdfast.yaml }
   {{- else }}
-  - { name: HOLDFAST_REPOSITORY, value: {{ quote .repository }} }
-  - { name: HOLDFAST_FREQUENT, value: {{ quote (.frequent | default false) }} }
-  - { name: HOLDFAST_CONTINUOUS, value: {{ quote (.continuous | default false) }} }
+  - { name: HOLDFAST_REPOSITORY, value: "{{ .repository }}" }
+  - { name: HOLDFAST_FREQUENT, value: "{{ .frequent }}" }
+  - { name: HOLDFAST_CONTINUOUS, value: "{{ .continuous }}" }
+  {{- end }}
+  {{- with $own.volumeLimit }}
+  - { name: HOLDFAST_VOLUME_LIMIT, value: "/var/lib/holdfast:{{ . }}" }
   {{- end }}
   {{- range $name, $value := .env }}
-  - { name: {{ $name }}, value: {{ quote $value }} }
+  - { name: {{ $name }}, {{ kindIs "map" $value | ternary "valueFrom" "value" }}: {{ toJson $value }} }
   {{- end }}
 volumeMounts:
   - { name: data, mountPath: /var/lib/holdfast }
@@ -59,7 +65,7 @@ volumeMounts:
   - { name: config, mountPath: /etc/holdfast }
   {{- end }}
 {{- end }}
-  {{- range (last .).volumeMounts }}
+  {{- range $own.volumeMounts }}
   - {{ toJson . }}
   {{- end }}
 {{- end }}
@@ -75,7 +81,9 @@ fsGroup applies to every volume, and would give a database's files permissions w
 {{- if not .sharesVolume }}{{ $security = merge $security (dict "fsGroup" 999 "fsGroupChangePolicy" "OnRootMismatch") }}{{ end -}}
 metadata:
   labels: {{- include "holdfast.labels" (list .root .component) | nindent 4 }}
+    {{- with $values.podLabels }}{{ toYaml . | nindent 4 }}{{ end }}
   annotations:
+    {{- with $values.podAnnotations }}{{ toYaml . | nindent 4 }}{{ end }}
     checksum/config: {{ include "holdfast.config" .root | sha256sum | quote }}
     kubectl.kubernetes.io/default-container: {{ eq .component "server" | ternary "holdfast" "worker" }}
 spec:

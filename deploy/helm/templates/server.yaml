@@ -4,6 +4,9 @@
 {{- if not (or .Values.repository .Values.config .Values.recover .Release.IsUpgrade) }}
 {{- fail "Name a place for the backups, like: --set repository=s3://bucket/prefix" }}
 {{- end }}
+{{- if and .Values.config (or .Values.repository (kindIs "bool" .Values.frequent) (kindIs "bool" .Values.continuous)) }}
+{{- fail "repository, frequent and continuous have no effect together with config. Remove them, or set them to null" }}
+{{- end }}
 {{- $container := include "holdfast.container" (list . .Values) }}
 {{- $isExposed := include "holdfast.isExposed" . }}
 {{- $health := printf "%s://127.0.0.1:8600/healthz" (ternary "http" "https" (empty $isExposed)) }}
@@ -72,4 +75,17 @@ metadata:
   name: {{ .Release.Name }}
 data:
   holdfast.yaml: | {{- include "holdfast.config" . | nindent 4 }}
+{{- end }}
+{{- if or .Values.continuous (contains "\"stream\":true" (toJson .Values.config)) }}
+---
+# helm uninstall prints no notes, but it names the resources that it keeps.
+apiVersion: v1
+kind: ConfigMap
+metadata:
+  name: {{ .Release.Name }}-leaves-a-replication-slot-on-your-server
+  annotations: { helm.sh/resource-policy: keep }
+data:
+  notice: >-
+    After helm uninstall, the replication slot keeps WAL up to max_slot_wal_keep_size, so that a new installation can continue.
+    If there will be none, find the slot holdfast_* in pg_replication_slots, and drop it with pg_drop_replication_slot.
 {{- end }}

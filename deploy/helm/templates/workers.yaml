@@ -6,7 +6,7 @@ metadata:
   name: {{ .Release.Name }}-data
   labels: {{- include "holdfast.labels" (list . "data") | nindent 4 }}
 spec:
-  replicas: {{ .Values.dataWorkers }}
+  replicas: {{ .Values.dataWorkers | default 2 }}
   serviceName: {{ .Release.Name }}-data
   podManagementPolicy: Parallel
   selector:
@@ -22,6 +22,8 @@ spec:
       spec: {{- include "holdfast.claim" . | nindent 8 }}
 {{- else if .Values.hostWorkers }}
 {{- fail "hostWorkers needs temporal.address, because other pods cannot reach the embedded Temporal" }}
+{{- else if or .Values.dataWorkers .Values.temporal.namespace }}
+{{- fail "dataWorkers and temporal.namespace have no effect without temporal.address" }}
 {{- end }}
 
 {{- range $host, $worker := .Values.hostWorkers }}
@@ -46,5 +48,5 @@ spec:
       containers:
         - name: worker
           args: [worker, --roles, "host:{{ $host }}"]
-          {{- include "holdfast.container" (list $ $worker) | nindent 10 }}
+          {{- include "holdfast.container" (list $ (merge (dict "volumeLimit" $.Values.persistence.size) $worker)) | nindent 10 }}
 {{- end }}

@@ -415,7 +415,7 @@ function* temporalReasons(observed: Observations, all: readonly string[]): Gener
 }
 
 function* noticeReasons({
-  notices: { stateLost, configRejected, stateDiskLow } = {},
+  notices: { stateLost, configRejected, variablesIgnored, stateDiskLow } = {},
   disks = [],
 }: Observations): Generator<ScopedReason> {
   const stateDisk = stateDiskLow
@@ -438,6 +438,10 @@ function* noticeReasons({
   if (configRejected) {
     const text = 'The configuration file cannot be applied, so its previous version is in use'
     yield { code: 'configRejected', text, detail: configRejected, command: 'holdfast doctor', affects: [] }
+  }
+  if (variablesIgnored) {
+    const text = 'A setting of the container has no effect, because holdfast.yaml differs'
+    yield { code: 'variablesIgnored', text, detail: variablesIgnored, command: 'holdfast doctor', affects: [] }
   }
 }
 

@@ -96,6 +96,7 @@ export const REASONS = {
   standbyUnreachable: { health: 'degraded', kind: 'schedule', topic: 'standby-temporal' },
   stateLost: { health: 'degraded', kind: 'schedule', topic: 'state' },
   configRejected: { health: 'degraded', kind: 'schedule', topic: 'reload' },
+  variablesIgnored: { health: 'degraded', kind: 'schedule', topic: 'variables' },
   runFailed: { health: 'degraded', kind: 'run', topic: 'run' },
   primaryUnprotected: { health: 'failing', kind: 'switch', topic: 'protection' },
   standbyLagging: { health: 'degraded', kind: 'lag', topic: 'lag' },

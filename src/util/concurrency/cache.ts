@@ -6,8 +6,10 @@ export interface RefreshingCache<T> {
   /**
    * Returns the cached value. If the value is missing or expired, waits for a refresh. If the value is only due for a
    * refresh, waits up to two seconds and then returns the old value.
+   *
+   * @param maxWaitMs - After this time, returns even an expired value, and the refresh goes on.
    */
-  read(): Promise<T>
+  read(maxWaitMs?: number): Promise<T>
   /** Calls the listener after each refresh. Returns a function that unsubscribes. */
   watch(listener: (state: T) => void): () => void
   /** Invalidates the cached value if loading it began before the time `since`, in epoch milliseconds. */
@@ -76,18 +78,23 @@ export function createRefreshingCache<T>(
     if (listeners.size > 0)
       timer = setTimeout(() => void refreshShared().then(scheduleRefresh, scheduleRefresh), pauseMs)
   }
+  const isOutdated = () => last !== undefined && last.begun < changedAt
+  const readCurrent = async () => {
+    const state = await refreshShared()
+    // The shared refresh may have started before the invalidation.
+    return isOutdated() ? refreshShared() : state
+  }
   return {
-    async read() {
-      const age = last === undefined ? Number.POSITIVE_INFINITY : Date.now() - last.at
-      const isOutdated = () => last !== undefined && last.begun < changedAt
-      if (!last || isOutdated() || age > EXPIRY_FACTOR * pauseMs) {
-        const state = await refreshShared()
-        // The shared refresh may have started before the invalidation.
-        return isOutdated() ? refreshShared() : state
-      }
-      const { state } = last
+    async read(maxWaitMs) {
+      if (!last) return readCurrent()
+      const { state, at } = last
+      const age = Date.now() - at
+      const isExpired = isOutdated() || age > EXPIRY_FACTOR * pauseMs
+      if (!isExpired && age <= pauseMs) return state
+
       // Most refreshes are fast, so a short wait usually avoids returning a stale value.
-      return age > pauseMs ? Promise.race([refreshShared(), delay(MAX_REFRESH_WAIT_MS, state, { ref: false })]) : state
+      const waitMs = isExpired ? maxWaitMs : MAX_REFRESH_WAIT_MS
+      return waitMs === undefined ? readCurrent() : Promise.race([readCurrent(), delay(waitMs, state, { ref: false })])
     },
     watch(listener) {
       listeners.add(listener)

@@ -5,6 +5,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
 import {
+  listInstanceRecords,
   readInstanceRecord,
   recordInstance,
   writeInstanceRecord,
@@ -33,9 +34,10 @@ async function createInstance(duringQuery = async (_file: string) => {}) {
     createdAt: at,
     expiresAt: at,
     serverNames: [],
+    repositoryId: 'ours',
   })
   const services = {
-    config: { sources: { shop: { driver: 'sqlite' } } },
+    config: { sources: { shop: { driver: 'sqlite', repository: 'hot' } }, repositories: { hot: { id: 'ours' } } },
     scratchRoot: () => root,
     repositoryDriver: async () => ({ destroy: () => rm(dir, { recursive: true }) }),
     client: { connection: { withDeadline: () => duringQuery(file).then(() => false) } },
@@ -50,6 +52,15 @@ it('removes an instance only after its files are closed', async () => {
   expect(existsSync(file)).toBe(true)
   await expire()
   expect(existsSync(dir)).toBe(false)
+})
+
+it('neither lists nor removes the instance of another installation with a source of the same name', async () => {
+  const { file, services } = await createInstance()
+  const other = { ...services, config: { ...services.config, repositories: { hot: { id: 'theirs' } } } }
+  expect(await listInstanceRecords(services, [undefined])).toHaveLength(1)
+  expect(await listInstanceRecords(other as unknown as Services, [undefined])).toEqual([])
+  await expireInstances(other as unknown as Services, [undefined])
+  expect(existsSync(file)).toBe(true)
 })
 
 it('does not remove an instance that was opened during the check', async () => {

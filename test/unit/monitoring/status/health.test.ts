@@ -291,6 +291,7 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
     'recoverable',
     3,
   ],
+  ['variablesIgnored', { notices: { variablesIgnored: 'HOLDFAST_FREQUENT is true' } }, 'degraded', 'recoverable', 3],
   [
     'configRejected',
     { notices: { stateLost: '', configRejected: 'holdfast.yaml has one problem' } },

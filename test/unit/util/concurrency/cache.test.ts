@@ -8,6 +8,16 @@ it('concurrent reads of the cache share one refresh', async () => {
   expect(await state.read()).toBe(1)
 })
 
+it('a reader with a time limit gets an expired value while the refresh hangs', async () => {
+  const hanging = Promise.withResolvers<number>()
+  const state = createRefreshingCache(vi.fn().mockResolvedValueOnce(1).mockReturnValue(hanging.promise), 60_000)
+  await state.read()
+  state.expire(Date.now() + 1)
+  expect(await state.read(1)).toBe(1)
+  hanging.resolve(2)
+  expect(await state.read()).toBe(2)
+})
+
 it('an incomplete result is refreshed at the normal interval, even if the refresh was slow', async () => {
   vi.useFakeTimers()
   try {
