@@ -10,6 +10,8 @@ import type { SandboxProblem } from '../util/process/sandbox.ts'
 import type { TemporalEndpoint } from '../util/network/temporal-connection.ts'
 import type { CommandOutput } from './output.ts'
 import type { OpenedServices } from '../monitoring/status/opened-services.ts'
+import { parseTime } from '../core/time/parse-time.ts'
+import { capitalize } from '../core/format.ts'
 
 /** Options of `holdfast worker`. */
 export interface WorkerCommandOptions {
@@ -213,17 +215,18 @@ export const RETRIEVE_OPTION = [
   false,
 ] as const
 
-/** Parses the argument of an option to ISO 8601. Throws unless it has its offset from UTC. */
-export function parseTime(text: string): string {
-  if (/^\d{4}-.*T.*(Z|[+-]\d\d:\d\d)$/.test(text) && Date.parse(text)) return new Date(text).toISOString()
-  throw new InvalidArgumentError('Write a time with its offset, like 2026-01-15T12:00:00Z')
+/** Parses the argument of an option to ISO 8601. Throws with a question if it names no single moment. */
+export function parseTimeArgument(text: string): string {
+  const { time, problem } = parseTime(text)
+  if (problem !== undefined) throw new InvalidArgumentError(capitalize(problem))
+  return time
 }
 
 /** The `--as-of` option. {@link loadCommandConfig} applies it. */
 export const AS_OF_OPTION = [
   '--as-of <time>',
   'use the objects that an S3 bucket with versioning had at this time',
-  parseTime,
+  (text: string) => new Date(parseTimeArgument(text)).toISOString(),
 ] as const
 
 /** The `--scenario` option, for recoveries that are measured against objectives. */

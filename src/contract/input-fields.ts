@@ -1,5 +1,6 @@
 /** Schemas of the fields that the inputs of several workflows share. */
 import { z } from 'zod'
+import { parseTime } from '../core/time/parse-time.ts'
 import { FALLBACK_TAG, IMPORTED_TAG } from '../core/points/ids.ts'
 
 export const source = z.string().min(1, 'use the name of a source in holdfast.yaml, like orders')
@@ -70,10 +71,16 @@ export const schemaVersion = z.union([
   z.number().nonnegative(SCHEMA_VERSION),
 ])
 
-const TIME = 'write a time with its offset, like 2026-01-15T12:00:00+01:00'
 export const TIMELINE = 'a timeline must be a whole number from 1, like 2'
 const SEQUENCE = 'a sequence must be an event sequence number, like 12345'
-export const time = z.iso.datetime({ offset: true, error: TIME })
+/** A time in any form that {@link parseTime} accepts. The parsed value is in ISO 8601, with its offset. */
+export const time = z
+  .string('write a time as a text, like 2026-01-15T12:00:00+01:00')
+  .overwrite((text) => parseTime(text).time ?? text)
+  .superRefine((text, context) => {
+    const { problem } = parseTime(text)
+    if (problem) context.addIssue(problem)
+  })
 export const asOf = time
   .optional()
   .describe('read the repositories as they were at this time; needs S3 buckets with versioning')

@@ -7,6 +7,14 @@ export type Severity = (typeof SEVERITIES)[number]
 /** The signal that makes a `notify` run check for incidents at once. */
 export const CHECK_NOW_SIGNAL = 'checkNow'
 
+/** Matches a placeholder like `{{title}}` in the `body` of a webhook. */
+export const PLACEHOLDER = /\{\{ *([\w.-]+) *\}\}/g
+/** The names that a placeholder can have. */
+export const WEBHOOK_FIELDS = [
+  ...['headline', 'text', 'event', 'thread', 'title', 'summary', 'openedAt', 'endedAt'],
+  ...['incident', 'severity', 'impact', 'commands', 'link', 'owner', 'contacts'],
+]
+
 /** Every kind of incident with its default severity, which `notifications.incidents` can override. */
 export const INCIDENT_KINDS = {
   /**

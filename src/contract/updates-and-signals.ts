@@ -5,6 +5,7 @@ import type { Authentication } from '../core/person-names.ts'
 import { actorFields, type PendingDecision } from './decisions.ts'
 import type { RunPhase } from './search-attributes.ts'
 import type { StepIdentity } from './steps.ts'
+import { time } from './input-fields.ts'
 
 const actionInput = z.strictObject({ ...actorFields, reason: z.string().min(1) })
 const approveInput = actionInput.extend({ planHash: z.string().min(1) })
@@ -39,7 +40,7 @@ export const attestFenced = defineUpdate<UpdateResponse, [Attestation]>('attestF
 export const DRILL_UPDATES = {
   postpone: {
     schema: actionInput.extend({
-      until: z.iso.datetime({ offset: true, error: 'write a time like 2026-01-15T12:00:00+01:00' }),
+      until: time,
     }),
     description: 'start the drill at a later time',
   },

@@ -22,21 +22,6 @@ export function parseDurationSeconds(duration: string): number {
 /** Like {@link parseDurationSeconds}, but returns milliseconds. */
 export const parseDurationMs = (duration: string): number => parseDurationSeconds(duration) * 1000
 
-const RELATIVE_TIME = /^(?:\d+ ?(?:s|secs?|seconds?|m|mins?|minutes?|h|hours?|d|days?) ?)+ ago$/
-
-/**
- * Converts a time like `20m ago` or `1 hour 30 minutes ago` to ISO 8601. Returns any other text unchanged. `now` is in
- * epoch milliseconds.
- */
-export function resolveRelativeTime(text: string, now = Date.now()): string {
-  const words = text.trim().toLowerCase()
-  if (!RELATIVE_TIME.test(words)) return text
-  const seconds = [...words.matchAll(/(\d+) ?([smhd])/g)].map(([, count, unit]) =>
-    parseDurationSeconds(`${count}${unit}`),
-  )
-  return new Date(now - 1000 * seconds.reduce((sum, part) => sum + part, 0)).toJSON() ?? text
-}
-
 // Powers of 1024, as in PostgreSQL, so that `16MB` is the size of a WAL segment.
 const BYTES_PER_UNIT: Record<string, number> = { B: 1, kB: 1024, MB: 1024 ** 2, GB: 1024 ** 3, TB: 1024 ** 4 }
 

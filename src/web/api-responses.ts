@@ -49,6 +49,7 @@ const sourceStatus = z.object({
   points: z.number().describe('the number of recovery points'),
   newest: text.optional().describe('the ID of the newest recovery point'),
   newestAt: isoTime.optional(),
+  oldestAt: isoTime.optional().describe('the time of the oldest recovery point that has not failed a verification'),
   newestVerified: text.optional().describe('the ID of the newest verified recovery point'),
   verified: z
     .object({ id: text, at: isoTime })

@@ -36,6 +36,7 @@ import { addOpenApi, describeStream } from './openapi.ts'
 import { startRunAs } from './start-run.ts'
 import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
 import { showRunTo } from './run-rows.ts'
+import { time } from '../contract/input-fields.ts'
 
 /** The dependencies of the route handlers. */
 export interface WebContext {
@@ -166,10 +167,7 @@ const runFilterSchema = z.object({
   source: nameSchema.optional(),
   group: nameSchema.optional().describe('a failover group'),
   type: z.enum(Object.keys(WORKFLOWS) as [string, ...string[]]).optional(),
-  before: z.iso
-    .datetime({ offset: true })
-    .optional()
-    .describe('only runs that started before this time; the cursor of the previous page'),
+  before: time.optional().describe('only runs that started before this time; the cursor of the previous page'),
   limit: z.coerce.number().int().min(1).max(500).default(50),
 })
 

@@ -4,6 +4,7 @@ import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { queryColumn } from '../../src/postgres/connection/client.ts'
 import { openBrowser } from '../support/browser.ts'
 import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
+import { formatLocalTime } from '../../src/core/format.ts'
 
 let site: ContinuousInstallation
 let staging: Cluster
@@ -76,7 +77,7 @@ describe('restore --time of a dump source', { timeout: 400_000 }, () => {
       form: Object.fromEntries(new URL(link).searchParams),
     })
     await page.goto(new URL('/sources/orders/restore?time', link).href)
-    await page.getByLabel('Target time').fill(new Date().toLocaleString('sv').replace(' ', 'T').replace(/:00$/, ''))
+    await page.getByLabel('Target time').fill(formatLocalTime(Date.now(), 'seconds'))
     await page.getByText('In place', { exact: true }).click()
     await page.getByRole('button', { name: 'Restore to this time' }).click()
     await page.getByText('ALL ROWS of the unlogged tables public.sessions').waitFor({ timeout: 180_000 })

@@ -170,7 +170,12 @@ describe('an MCP client', () => {
       new StdioClientTransport({ command: process.execPath, args: [entry, '--config', stack.configFile, 'mcp'] }),
     )
     expect((await call(agent, 'recovery.status')).structuredContent).toMatchObject({
-      sources: [{ source: 'shop', health: 'recoverable' }],
+      sources: [{ source: 'shop', health: 'recoverable', canGoBackTo: expect.any(String) }],
+    })
+    const history = (await call(agent, 'table.history', { table: 'orders' })).structuredContent
+    expect(history).toMatchObject({
+      table: 'public.orders',
+      states: expect.arrayContaining([expect.objectContaining({ rows: expect.any(Number) })]),
     })
     const { structuredContent } = await call(agent, 'recovery.plan', { moment: new Date().toISOString() })
     expect(structuredContent).toMatchObject({ verified: true, lost_seconds: expect.any(Number) })

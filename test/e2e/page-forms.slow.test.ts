@@ -24,6 +24,7 @@ import { switchingGroupFakes } from '../support/workflows/drill.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { createGate, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import { type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
+import { formatLocalTime } from '../../src/core/format.ts'
 
 // These imports are dynamic, so that form-coverage.ts can mark the forms.
 const { openSamplePage, ORDERS_CONFIG } = await import('../../scripts/sample-page.ts')
@@ -413,7 +414,7 @@ describe('with fake activities', () => {
   ])('restores to a time with the choice %s', async (choice, tables) => {
     await stage.play(sourceFakes(), async () => {
       await tab.goto('/restore-time')
-      await tab.getByLabel('Target time').fill('2026-03-10T09:00:30')
+      await tab.getByLabel('Target time').fill(formatLocalTime(new Date('2026-03-10T09:00:30').getTime(), 'seconds'))
       await choose(choice)
       for (const name of tables) await tab.getByRole('checkbox', { name }).check()
       await submit('Restore to this time')

@@ -6,6 +6,7 @@ import { text } from 'node:stream/consumers'
 import { SMTPServer, type SMTPServerOptions } from 'smtp-server'
 
 export interface Received {
+  method: string
   path: string
   headers: Record<string, unknown>
   // biome-ignore lint/suspicious/noExplicitAny: each receiver has a shape of its own
@@ -24,11 +25,13 @@ export async function startHttpReceiver(): Promise<HttpReceiver> {
   const receiver: Pick<HttpReceiver, 'received' | 'answer'> = { received: [], answer: { status: 200 } }
   const server = createServer(async (request, response) => {
     const sent = await text(request)
+    const isForm = request.headers['content-type'] === 'application/x-www-form-urlencoded'
     const { status, body = 'ok', headers } = receiver.answer
     receiver.received.push({
+      method: request.method ?? '',
       path: request.url ?? '',
       headers: request.headers,
-      body: sent === '' ? undefined : JSON.parse(sent),
+      body: sent === '' ? undefined : isForm ? Object.fromEntries(new URLSearchParams(sent)) : JSON.parse(sent),
     })
     response.writeHead(status, headers).end(body)
   }).listen(0, '127.0.0.1')

@@ -145,7 +145,7 @@ describe('a run fails before any activity and names the invalid input', () => {
       'a time without its offset',
       'pointInTimeRecovery',
       { source: 'orders', target: { time: '2026-01-15T12:00:00' } },
-      'write a time with its offset',
+      'in which time zone is 2026-01-15T12:00:00?',
     ],
     [
       'two targets',

@@ -24,6 +24,7 @@ import {
   REASON_OPTION,
   withServices,
   withTemporalClient,
+  parseTimeArgument,
 } from '../context.ts'
 import { formatRunPhase, runAndPrint } from '../follow.ts'
 import { awaitWorker } from '../await-worker.ts'
@@ -61,7 +62,7 @@ export function addDrillCommands(program: CliCommand): void {
   drill
     .command('postpone <name>')
     .description(DRILL_UPDATES.postpone.description)
-    .requiredOption('--until <time>', 'the new start, like 2026-01-15T12:00:00+01:00')
+    .requiredOption('--until <time>', 'the new start, like 2026-01-15T12:00:00+01:00', parseTimeArgument)
     .option(...NEXT_OPTION)
     .requiredOption(...REASON_OPTION)
     .addOption(byOption())

@@ -10,6 +10,7 @@ import {
   REASON_OPTION,
   SCENARIO_OPTION,
   loadCommandConfig,
+  parseTimeArgument,
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { usesPatroni } from '../../config/nodes.ts'
@@ -22,7 +23,11 @@ export function addFailoverCommands(program: CliCommand): void {
     .requiredOption(...REASON_OPTION)
     .option('--to <site>', 'refuse unless this site is the standby, so that a repeat cannot switch back')
     .option('--planned', 'switch without losing writes; both sites must be up', false)
-    .option('--failed-at <time>', 'start of the outage; by default the last successful probe of the primary')
+    .option(
+      '--failed-at <time>',
+      'start of the outage; by default the last successful probe of the primary',
+      parseTimeArgument,
+    )
     .option('--accept-loss', 'continue even if the standby lacks more writes than allowed', false)
     .option('--skip-step <name...>', 'skip these steps of the group, for example if they need the failed site')
     .option(...SCENARIO_OPTION)

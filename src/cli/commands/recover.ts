@@ -1,16 +1,8 @@
 /** Registers `recover`, which rebuilds an installation from a recovery kit. */
-import { resolveRelativeTime } from '../../core/format.ts'
-import { AS_OF_OPTION, collectRepeated, parseTime } from '../context.ts'
+import { AS_OF_OPTION, collectRepeated, parseTimeArgument } from '../context.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { recoverFromKit } from '../run-recover.ts'
 import { PASSPHRASE_OPTION } from '../recovery-kit.ts'
-
-/** Checks a time, and keeps its microseconds, which can tell two commits apart. */
-function parseMoment(text: string): string {
-  const time = resolveRelativeTime(text)
-  parseTime(time)
-  return time
-}
 
 /** Registers `recover`. */
 export function addRecoverCommand(program: CliCommand): void {
@@ -25,7 +17,11 @@ export function addRecoverCommand(program: CliCommand): void {
       collectRepeated,
     )
     .option('--repository <name=location>', 'folder or URL that has the repository now; repeatable', collectRepeated)
-    .option('--time <time>', 'like 2026-01-15T12:00:00Z or "20m ago" (default: the last stored commit)', parseMoment)
+    .option(
+      '--time <time>',
+      'like 2026-01-15T12:00:00Z or "20m ago" (default: the last stored commit)',
+      parseTimeArgument,
+    )
     .option('--set <name>', 'use the newest complete backup of this set for its sources')
     .option('--point <source=id>', 'use this recovery point instead of the newest; repeatable', collectRepeated)
     .option('--skip-unrestorable', 'go on without the objects that the server rejects; list them')

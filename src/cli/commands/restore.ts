@@ -12,7 +12,6 @@ import {
 } from '../../contract/restore-request.ts'
 import { toKebabCase } from '../../contract/urls.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { resolveRelativeTime } from '../../core/format.ts'
 import { quoteShellArg, parseNameValuePairs } from '../../core/shell.ts'
 import { SQL_FORMATS, type SqlFormat } from '../../core/points/sql-formats.ts'
 import { isAccessiblePath } from '../../util/filesystem/missing-files.ts'
@@ -42,6 +41,7 @@ import {
   SCENARIO_OPTION,
   withInterruptSignal,
   withServices,
+  parseTimeArgument,
 } from '../context.ts'
 import { runWorkflow } from '../follow.ts'
 import { addInstanceCommands, CREDENTIALS_OPTION } from './instances.ts'
@@ -108,8 +108,10 @@ export function addRestoreCommands(program: CliCommand): void {
       collectRepeated,
     )
     .optionsGroup('Point-in-time recovery (choose one target):')
-    .option('--time <time>', 'like 2026-01-15T12:00:00Z or "20m ago"; without WAL, the last backup by then', (text) =>
-      resolveRelativeTime(text),
+    .option(
+      '--time <time>',
+      'like 2026-01-15T12:00:00Z or "20m ago"; without WAL, the last backup by then',
+      parseTimeArgument,
     )
     .option(
       '--target <kind=value>',
@@ -168,12 +170,6 @@ function buildRequest({
   target = [],
   ...fields
 }: RestoreCommandOptions): RestoreInput {
-  if (time !== undefined && !/^\d{4}-/.test(time))
-    throw refuse(
-      '--time',
-      `cannot be "${time}"`,
-      "write a time with its offset, like 2026-01-15T12:00:00+01:00, or like '20m ago'",
-    )
   const targets = [...(time === undefined ? [] : [['time', time]]), ...target.map(parseTarget)]
   return {
     ...fields,

@@ -1,7 +1,7 @@
 /** Schema of `notifications`: channels, and the delay and routing of each severity. */
 import { z } from 'zod'
-import { INCIDENT_KINDS, type IncidentKind, SEVERITIES } from '../../contract/notify.ts'
-import { duration, name, plainUrl, secret } from '../../util/settings/values.ts'
+import { INCIDENT_KINDS, type IncidentKind, PLACEHOLDER, SEVERITIES, WEBHOOK_FIELDS } from '../../contract/notify.ts'
+import { duration, file, name, plainUrl, secret } from '../../util/settings/values.ts'
 import { withKind } from '../../util/settings/setting-kinds.ts'
 
 const audience = z
@@ -22,6 +22,7 @@ const email = z.strictObject({
   user: z.string().optional().describe('SMTP user name; omit it to send without authentication'),
   password: secret.optional(),
   tls: z.boolean().default(true).describe('set to false for a server without TLS, such as a local relay'),
+  caFile: file.optional().describe('CA certificate for verifying the server, in PEM format'),
   audience,
 })
 const slack = z.strictObject({
@@ -35,6 +36,16 @@ const webhook = z.strictObject({
   type: z.literal('webhook'),
   url: url.describe('URL that receives each message as a JSON POST request; may be a secret reference'),
   token,
+  body: z
+    .record(z.string(), z.unknown())
+    .superRefine((body, context) => {
+      for (const [, field = ''] of JSON.stringify(body).matchAll(PLACEHOLDER))
+        if (!WEBHOOK_FIELDS.includes(field))
+          context.addIssue(`{{${field}}} is unknown: use ${WEBHOOK_FIELDS.join(', ')}`)
+    })
+    .optional()
+    .describe('fields to send instead; their texts may have placeholders like {{text}}, and secret references'),
+  encoding: z.enum(['json', 'form']).default('json').describe('form sends the fields as an HTML form does'),
   audience,
 })
 const pagerduty = z.strictObject({

@@ -1,10 +1,13 @@
 /** Sends notifications by SMTP. Messages are plain text, so their content cannot inject markup. */
+import { isIP } from 'node:net'
+import { hostname } from 'node:os'
 import { createTransport } from 'nodemailer'
 import type { EmailConfig } from '../../config/schema.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
 import type { NotificationMessage } from '../../contract/notify.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { formatBody, formatSubject } from './format.ts'
+import { readCaFile } from '../../util/network/http.ts'
 
 const TIMEOUT_MS = 10_000
 const SUBMISSION_PORT = 587
@@ -23,6 +26,8 @@ export async function sendEmail(channel: EmailConfig, message: NotificationMessa
   const transport = createTransport({
     host,
     port: Number(port),
+    name: selectGreeting(from),
+    tls: { ca: await readCaFile(channel) },
     secure: tls && Number(port) === TLS_PORT,
     requireTLS: tls,
     ignoreTLS: !tls,
@@ -50,12 +55,26 @@ export async function sendEmail(channel: EmailConfig, message: NotificationMessa
   }
 }
 
+const getDomain = (address: string): string | undefined => /@([\w.-]+)/.exec(address)?.[1]
+
+/**
+ * Returns the name for EHLO: this machine's, if it is fully qualified, or else the sender's domain. Nodemailer would
+ * send `[127.0.0.1]`, which some relays refuse.
+ *
+ * @see https://www.rfc-editor.org/rfc/rfc5321#section-4.1.1.1
+ */
+function selectGreeting(from: string): string {
+  const name = hostname()
+  const isQualified = /^(?!localhost\.)[a-z\d-]+(\.[a-z\d-]+)+$/i.test(name) && !isIP(name)
+  return isQualified ? name : (getDomain(from) ?? name)
+}
+
 /**
  * Returns the subject and threading headers of an email. Message IDs are deterministic, so that a mailbox shows a
  * retried message once. Later messages reference the first message, so that mail clients group them.
  */
 function getThreadHeaders(from: string, message: NotificationMessage) {
-  const domain = /@([\w.-]+)/.exec(from)?.[1] ?? 'holdfast'
+  const domain = getDomain(from) ?? 'holdfast'
   const first = `<${message.key}@${domain}>`
   const subject = formatSubject(message)
   if (message.first) return { subject, messageId: first }
@@ -70,6 +89,12 @@ function getThreadHeaders(from: string, message: NotificationMessage) {
 
 function toSmtpError(error: unknown, { server, tls }: EmailConfig): HoldfastError {
   const { responseCode = 0, code } = error as { responseCode?: number; code?: string }
+  // Nodemailer replaces the error code of Node, and Node's text advises an option of its own.
+  if (/self.signed certificate|unable to (verify|get)/i.test(messageOf(error)))
+    return errors.messageRefused(`Cannot send to ${server}: the authority of its certificate is not trusted`, {
+      object: server,
+      next: "set caFile in the channel to the authority that signed the server's certificate",
+    })
   // SMTP codes from 500, authentication errors and TLS errors are permanent.
   const isFinal = responseCode >= 500 || code === 'EAUTH' || code === 'ETLS'
   const message = `${server} did not accept the email: ${messageOf(error)}`

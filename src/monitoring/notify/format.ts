@@ -1,5 +1,5 @@
 /** Formats a notification as plain text and as the request body for each channel type. Performs no I/O. */
-import type { NotificationMessage } from '../../contract/notify.ts'
+import { type NotificationMessage, PLACEHOLDER } from '../../contract/notify.ts'
 import { formatLocalTime, formatTimeSpan } from '../../core/format.ts'
 
 /** Matches Unicode control and format characters, which could move a terminal cursor, hide text or inject a header. */
@@ -78,6 +78,15 @@ export function webhookBody(message: NotificationMessage): object {
   if (customers) return common
   const { id, severity, impact, commands, link, owner, contacts } = message
   return { ...common, incident: id, severity, impact, commands, link, owner, contacts }
+}
+
+/**
+ * Replaces the placeholders in a text of a webhook's own body. The caller encodes the body afterwards, so no value can
+ * change its structure. A field that the message lacks, or that customers do not get, is empty.
+ */
+export function fillPlaceholders(template: string, message: NotificationMessage): string {
+  const fields = { ...webhookBody(message), headline: formatHeadline(message), text: formatBody(message) }
+  return template.replace(PLACEHOLDER, (_, name: keyof typeof fields) => [fields[name] ?? []].flat().join('\n'))
 }
 
 const PAGERDUTY_SEVERITY = { P1: 'critical', P2: 'error', P3: 'warning', P4: 'info' } as const

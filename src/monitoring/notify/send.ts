@@ -11,7 +11,7 @@ import { resolveSecret } from '../../util/settings/secrets.ts'
 import type { NotificationMessage, BackupPing } from '../../contract/notify.ts'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { withResponse } from '../../util/network/http.ts'
-import { ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
+import { fillPlaceholders, ntfyBody, pagerdutyBody, slackBody, toSingleLine, webhookBody } from './format.ts'
 import { isMetadataAddress, matchAddressRanges } from '../../util/network/local-address.ts'
 import { findProxy } from '../../util/network/proxy.ts'
 
@@ -35,7 +35,7 @@ export async function send(
     const { sendEmail } = await import('./email.ts')
     return sendEmail(channel, message)
   }
-  await post({ ...(await buildChannelRequest(channel, message)), allowPrivateAddresses, signal })
+  await sendRequest({ ...(await buildChannelRequest(channel, message)), allowPrivateAddresses, signal })
   return undefined
 }
 
@@ -45,8 +45,10 @@ async function buildChannelRequest(channel: Exclude<ChannelConfig, { type: 'emai
   switch (channel.type) {
     case 'slack':
       return { url, body: slackBody(message) }
-    case 'webhook':
-      return { url, body: webhookBody(message), token }
+    case 'webhook': {
+      const body = channel.body ? ((await fillBody(channel.body, message)) as object) : webhookBody(message)
+      return { url, body: channel.encoding === 'form' ? encodeForm(body) : body, token }
+    }
     case 'pagerduty':
       return {
         url: new URL('/v2/enqueue', parseReceiverUrl(url)).href,
@@ -61,9 +63,30 @@ async function buildChannelRequest(channel: Exclude<ChannelConfig, { type: 'emai
   }
 }
 
+/** Fills the texts of a webhook's body. References are resolved first, so a message cannot read a secret. */
+async function fillBody(template: unknown, message: NotificationMessage): Promise<unknown> {
+  if (typeof template === 'string')
+    return fillPlaceholders(template.includes('$' + '{') ? await resolveSecret(template) : template, message)
+  if (typeof template !== 'object' || template === null) return template
+  const entries = await Array.fromAsync(Object.entries(template), async ([key, value]) => [
+    key,
+    await fillBody(value, message),
+  ])
+  return Array.isArray(template) ? entries.map(([, value]) => value) : Object.fromEntries(entries)
+}
+
+/** A form has no lists or mappings, so those are sent as JSON. */
+const encodeForm = (body: object): URLSearchParams =>
+  new URLSearchParams(
+    Object.entries(body).flatMap(([key, value]): [string, string][] =>
+      value === undefined ? [] : [[key, typeof value === 'string' ? value : JSON.stringify(value)]],
+    ),
+  )
+
 /**
- * Pings the monitoring URL of a source, or the heartbeat URL if `source` is undefined. Follows the Healthchecks
- * convention: the plain URL means success, and `/start` or `/fail` is appended otherwise.
+ * Pings the monitoring URL of a source, or the heartbeat URL if `source` is undefined. A push monitor like Uptime Kuma
+ * gets `status=up` or `status=down` in the query. Any other URL follows the Healthchecks convention: the plain URL
+ * means success, and `/start` or `/fail` is appended otherwise.
  */
 export async function sendPing(
   { notifications, sources }: NotifyConfig,
@@ -72,8 +95,18 @@ export async function sendPing(
   const configured = source === undefined ? notifications.heartbeat : getConfigEntry('source', sources, source).ping
   if (configured === undefined) return
   const url = parseReceiverUrl(await resolveSecret(configured))
-  if (signal !== 'success') url.pathname = `${url.pathname.replace(/\/$/, '')}/${signal}`
-  await post({ url: url.href, allowPrivateAddresses: notifications.allowPrivateAddresses })
+  const { allowPrivateAddresses } = notifications
+  if (!url.searchParams.has('status') && !url.pathname.includes('/api/push/')) {
+    if (signal !== 'success') url.pathname = `${url.pathname.replace(/\/$/, '')}/${signal}`
+    return sendRequest({ url: url.href, allowPrivateAddresses })
+  }
+
+  // A push monitor would take a start for a success.
+  if (signal === 'start') return
+  url.searchParams.set('status', signal === 'success' ? 'up' : 'down')
+  if (signal === 'fail')
+    url.searchParams.set('msg', source === undefined ? 'A notification was not sent' : `The backup of ${source} failed`)
+  await sendRequest({ url: url.href, method: 'GET', allowPrivateAddresses })
 }
 
 /** Loopback and private networks. They are blocked unless `notifications.allowPrivateAddresses` is set. */
@@ -122,9 +155,10 @@ function guardedLookup(allowPrivateAddresses: boolean): LookupFunction {
 }
 
 /** An HTTP request to a receiver. The URL may contain a secret, so errors show only its host. */
-interface PostRequest {
+interface ReceiverRequest {
   url: string
-  /** The request body, which is sent as JSON. If undefined, the request has no body. */
+  method?: 'POST' | 'GET'
+  /** The request body, which is sent as JSON unless it is a form. If undefined, the request has no body. */
   body?: object
   token?: string
   allowPrivateAddresses: boolean
@@ -136,12 +170,19 @@ const TIMEOUT_MS = 10_000
 const MAX_RESPONSE_CHARS = 200
 
 /**
- * Sends a POST request and resolves on a 2xx response.
+ * Sends a request, by default a POST, and resolves on a 2xx response.
  *
  * @throws RECEIVER_UNREACHABLE if a retry may succeed.
  * @throws MESSAGE_REFUSED if the failure is permanent.
  */
-async function post({ url, body, token, allowPrivateAddresses, signal }: PostRequest): Promise<void> {
+async function sendRequest({
+  url,
+  method = 'POST',
+  body,
+  token,
+  allowPrivateAddresses,
+  signal,
+}: ReceiverRequest): Promise<void> {
   const { host, hostname } = parseReceiverUrl(url)
   requireAllowedAddress(hostname, allowPrivateAddresses)
 
@@ -149,10 +190,15 @@ async function post({ url, body, token, allowPrivateAddresses, signal }: PostReq
   const addresses = findProxy(url) ? await resolveHost(hostname, { all: true }).catch(() => []) : []
   for (const { address } of addresses) requireAllowedAddress(address, allowPrivateAddresses)
 
+  const isForm = body instanceof URLSearchParams
   const request = {
-    method: 'POST',
-    headers: { 'user-agent': 'holdfast', ...(token !== undefined && { authorization: `Bearer ${token}` }) },
-    json: body,
+    method,
+    headers: {
+      'user-agent': 'holdfast',
+      ...(token !== undefined && { authorization: `Bearer ${token}` }),
+      ...(isForm && { 'content-type': 'application/x-www-form-urlencoded' }),
+    },
+    ...(isForm ? { body: Buffer.from(body.toString()) } : { json: body }),
     signal,
     idleMs: TIMEOUT_MS,
     newConnection: { lookup: guardedLookup(allowPrivateAddresses) },

@@ -1,6 +1,7 @@
 /** Parses the period of a report. */
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
+import { parseTime } from '../../core/time/parse-time.ts'
 
 /** A time range in epoch milliseconds, including `since` and excluding `until`. */
 export interface Period {
@@ -12,7 +13,7 @@ const DAY_MS = 86_400_000
 const NEXT = 'holdfast report --since 2026-01-01 --until 2026-12-31'
 
 /**
- * Parses the two ends of a period, each a date in UTC or an ISO 8601 time with an offset. A date in `until` includes
+ * Parses the two ends of a period, each a date in UTC or a time with its zone. A date in `until` includes
  * that whole day. The period ends at `now` (epoch milliseconds) at the latest.
  *
  * @throws INPUT_INVALID if an end is malformed, or the period is empty.
@@ -32,7 +33,8 @@ export function parsePeriod({ since = '', until }: { since?: string; until?: str
 
 function parseEnd(option: string, text: string, dateOffsetMs: number): number {
   if (z.iso.date().safeParse(text).success) return Date.parse(text) + dateOffsetMs
-  if (z.iso.datetime({ offset: true }).safeParse(text).success) return Date.parse(text)
-  const message = `Cannot report on the period: ${option} needs a date like 2026-01-01, or a time like 2026-01-01T08:00:00+01:00`
+  const { time, problem } = parseTime(text)
+  if (time) return Date.parse(time)
+  const message = `Cannot report on the period: ${option} needs a date like 2026-01-01, or a time: ${problem}`
   throw errors.inputInvalid(message, { object: option, next: NEXT })
 }

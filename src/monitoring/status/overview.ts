@@ -43,6 +43,7 @@ import type { UnlistedDatabases } from './unlisted-databases.ts'
 import type { WarmStandbyStatus } from '../../contract/warm-standby.ts'
 import type { MissingPrograms } from './missing-programs.ts'
 import type { RepositoryDamage } from './repository-damage.ts'
+import { getDataTime } from '../../core/records/schemas.ts'
 
 /**
  * The backup activity of one day. If several states apply, the precedence is `failed`, `verified`, `backup`, `none`.
@@ -101,6 +102,8 @@ export interface SourceFacts extends SourceStatus {
   warmStandby?: WarmStandbyStatus
   /** The creation time of the newest recovery point, verified or not. */
   newestAt?: string
+  /** The time of the data in the oldest recovery point that has not failed a verification. */
+  oldestAt?: string
   sizeBytes?: number
   /** The duration of the newest backup. */
   backupSeconds?: number
@@ -218,6 +221,7 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
   const { driver, freshness, points, runs, next, wal, now } = input
   const newest = findNewestPoint(points)
   const verified = findNewestVerifiedOrApplied(points)
+  const oldest = points.findLast(({ verification }) => verification?.ok !== false)
   const choice = chooseForRestore(points, now)
   const sourceRuns = runs.filter(({ subject }) => subject === source)
   const lastVerification = sourceRuns.find(({ type, endedAt }) => type === 'verifyRestore' && endedAt !== undefined)
@@ -239,6 +243,7 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
       ...(!verified.verified && { fromScratchAt: findNewestVerified(points)?.createdAt }),
     },
     ...(newest && { newestAt: newest.createdAt, sizeBytes: newest.sizeBytes, backupSeconds: getBackupSeconds(newest) }),
+    oldestAt: oldest && getDataTime(oldest),
     ...(wal && {
       walGaps: countWalGaps(wal),
       window: { windows: wal.windows, gaps: wal.gaps, clusterWithoutBackup: wal.clusterWithoutBackup },
@@ -246,6 +251,12 @@ export function buildSourceFacts(source: string, input: SourceFactsInput): Sourc
     days: buildDayHistory(points, sourceRuns, now),
     next,
   }
+}
+
+/** Returns the earliest moment (ISO 8601) that a recovery point or the WAL can restore, if there is one. */
+export function findEarliestMoment({ oldestAt, history }: SourceFacts): string | undefined {
+  const moments = [oldestAt ?? [], history?.windows.map(({ from }) => from) ?? []].flat()
+  return moments.toSorted((a, b) => Date.parse(a) - Date.parse(b))[0]
 }
 
 /** Returns the duration of a backup in seconds. */

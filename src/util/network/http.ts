@@ -20,8 +20,8 @@ export interface HttpRequest {
   headers?: Record<string, string | undefined>
   /** An object to send as a JSON request body, with the matching content type. */
   json?: object
-  /** A stream to send as the request body. The stream is destroyed when the request ends. */
-  body?: Readable
+  /** The request body. A stream is destroyed when the request ends. */
+  body?: Readable | Buffer
   signal?: AbortSignal
   /** The timeout of the whole request, including the response body. */
   timeoutMs?: number
@@ -64,6 +64,11 @@ interface HttpResponse {
 }
 
 const MAX_REDIRECTS = 20
+/** Where each kind of peer gets its certificate authority. */
+const CA_SETTINGS: Partial<Record<ErrorCode, string>> = {
+  SOURCE_UNREACHABLE: 'tls.caFile',
+  RECEIVER_UNREACHABLE: 'the variable NODE_EXTRA_CA_CERTS',
+}
 
 /** Loaded on first use, because many workers never send a request. */
 const loadUndici = () => import('undici')
@@ -123,7 +128,7 @@ export async function withResponse<T>(
   } finally {
     // Destroying an unread body emits an abort error.
     response?.body.on('error', () => {}).destroy()
-    options.body?.destroy()
+    if (!Buffer.isBuffer(options.body)) options.body?.destroy()
     if (newConnection) await agent.destroy()
   }
 }
@@ -207,7 +212,8 @@ export function startRequest(options: HttpRequest & { peer: string }) {
         next,
       })
     }
-    const next = errorCode === 'SOURCE_UNREACHABLE' ? explainNetworkError(code, 'tls.caFile')?.next : undefined
+    const caSetting = CA_SETTINGS[errorCode]
+    const next = caSetting && explainNetworkError(code, caSetting)?.next
     // If all addresses of a host fail, the error has only a code.
     return new HoldfastError(errorCode, `Cannot connect to ${peer}${detail}: ${messageOf(reason) || code}`, {
       object: peer,
@@ -223,14 +229,14 @@ export const isUnencryptedRemoteUrl = (url: string | undefined): boolean =>
   url?.startsWith('http:') === true && !isLoopback(new URL(url).hostname)
 
 /**
- * Reads the certificate authority that `tls.caFile` names, if it is set.
+ * Reads the certificate authority that `caFile` names, if it is set.
  *
  * @throws SECRET_MISSING if the file cannot be read.
  */
 export async function readCaFile({ caFile }: { caFile?: string }): Promise<string | undefined> {
   if (caFile === undefined) return undefined
   return readFile(caFile, 'utf8').catch((error: NodeJS.ErrnoException) => {
-    throw errors.secretMissing(`Cannot read tls.caFile ${caFile}: ${error.code}`, {
+    throw errors.secretMissing(`Cannot read the CA certificate ${caFile}: ${error.code}`, {
       object: caFile,
       next: "let the worker's user read it",
     })

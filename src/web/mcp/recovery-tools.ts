@@ -1,5 +1,6 @@
 /** The read-only MCP tools that report status, plan a recovery, compare backups and check failover readiness. */
 import { z } from 'zod'
+import { time } from '../../contract/input-fields.ts'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { diffRecoveryPoints } from '../../monitoring/status/list-points.ts'
@@ -9,6 +10,7 @@ import { chooseRoute } from '../../restore/history/choose-route.ts'
 import {
   type AddTool,
   backupSourceParameter,
+  MAX_WAIT_MS,
   type McpContext,
   READ_ONLY,
   resolveBackupSource,
@@ -19,6 +21,10 @@ import {
 } from './tool-helpers.ts'
 import { readHistory } from '../../monitoring/status/read-history.ts'
 import { showRunTo } from '../run-rows.ts'
+import { findEarliestMoment } from '../../monitoring/status/overview.ts'
+import type { SourceOverview } from '../../monitoring/status/health.ts'
+import { readTableReport } from '../../monitoring/status/table-report.ts'
+import { searchTableBriefly } from '../search-table.ts'
 
 /** A restore of a database goes on to the end of its window by itself. A restore of a server needs a later commit. */
 function formatTarget({ walSource, windows }: RecoveryHistory, window: HistoryWindow, moment: string): string {
@@ -28,13 +34,19 @@ function formatTarget({ walSource, windows }: RecoveryHistory, window: HistoryWi
   return isLast ? '--target end-of-log' : `--time ${new Date(end - 1).toISOString()}`
 }
 
-/** Registers `recovery.status`, `recovery.plan`, `backup.diff` and `failover.readiness`. */
+/** Omits `days`, which only feeds the calendar of the web UI. */
+function describeSource(source: SourceOverview) {
+  const { days, ...facts } = source
+  return { ...facts, canGoBackTo: findEarliestMoment(source) }
+}
+
+/** Registers `recovery.status`, `recovery.plan`, `table.history`, `backup.diff` and `failover.readiness`. */
 export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
   const { config, services } = context
 
   addTool('recovery.status', {
     description:
-      'Report whether each source can be recovered, up to which time, and what is wrong; or report the state of one run',
+      'Report whether each source can be recovered, how far back (canGoBackTo), what would be lost, and what is wrong; or report the state of one run',
     input: {
       source: z.string().optional(),
       run: z.string().optional().describe('the ID of a run that another tool returned'),
@@ -44,10 +56,15 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
       if (run !== undefined)
         return showRunTo({ ...context.person, agent: true }, await describeRun(await context.client(), run))
       const { at, health, reasons, sources, groups, waiting, problems } = await context.overview()
-      const selected = name === undefined ? undefined : resolveSourceName(config, name)
-      // Omit `days`, which only feeds the calendar of the web UI.
-      const shown = sources.filter(({ source }) => !selected || source === selected).map(({ days: _, ...rest }) => rest)
-      return { at, health, reasons, sources: shown, groups, waiting, problems }
+      if (name === undefined)
+        return { at, health, reasons, sources: sources.map(describeSource), groups, waiting, problems }
+
+      // The problems of other sources are left out.
+      const selected = resolveSourceName(config, name)
+      const own = sources.find(({ source }) => source === selected)
+      if (!own) throw errors.notFound(`${selected} has no recovery points left`, { object: selected })
+      const ownRuns = waiting.filter(({ run }) => run.subject === selected)
+      return { at, health: own.health, reasons: own.reasons, sources: [describeSource(own)], waiting: ownRuns }
     },
   })
 
@@ -55,7 +72,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
     description: 'Estimate the duration and data loss of a restore to a point in time. Nothing is restored',
     input: {
       source: sourceParameter,
-      moment: z.iso.datetime({ offset: true }).describe('such as 2026-01-15T12:00:00Z'),
+      moment: time.describe("such as 2026-01-15T12:00:00Z, a time from PostgreSQL's log, or '20m ago'"),
     },
     annotations: READ_ONLY,
     async handle({ source: name, moment }) {
@@ -81,6 +98,18 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
         warning: route.shortfall && `The WAL does not lead to that moment: ${route.shortfall}`,
         command: `holdfast restore ${source} ${window ? formatTarget(history, window, moment) : point?.id}`,
       }
+    },
+  })
+
+  addTool('table.history', {
+    description:
+      "Show a table's row counts and column changes in all backups, and the transactions that deleted or updated most of its rows. Returns no rows",
+    input: { source: sourceParameter, table: z.string().describe('such as public.orders') },
+    annotations: READ_ONLY,
+    async handle({ source: name, table }) {
+      const source = resolveSourceName(config, name)
+      const wal = await searchTableBriefly(context, { source, table }, AbortSignal.timeout(MAX_WAIT_MS))
+      return readTableReport(services, config, source, table, wal)
     },
   })
 

@@ -76,7 +76,7 @@ export function updateForm(
 }
 
 interface FieldOptions {
-  type?: 'text' | 'password' | 'date' | 'datetime-local' | 'search'
+  type?: 'text' | 'password' | 'date' | 'search'
   value?: string
   placeholder?: string
   required?: boolean
@@ -91,7 +91,7 @@ export function inputField(
 ): string {
   // A browser keeps the other entries, so that they are still there when the user returns to a refused form.
   const isSecret = type === 'password' || name === 'credentials'
-  const attributes = `${type === 'datetime-local' ? ' step="1"' : ''}${required ? ' required' : ''}${autofocus ? ' autofocus' : ''}${isSecret ? ' autocomplete="off"' : ''}`
+  const attributes = `${required ? ' required' : ''}${autofocus ? ' autofocus' : ''}${isSecret ? ' autocomplete="off"' : ''}`
   const input = html`<label>${label}<input name="${name}" type="${type}"!${value && html` value="${value}"`}!${placeholder && html` placeholder="${placeholder}"`}!${attributes}></label>`
   return hint === undefined ? input : html`!${input}<p class="quiet hint">${hint}</p>`
 }

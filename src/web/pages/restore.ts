@@ -3,7 +3,7 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { errors, ignoreErrorCodes } from '../../core/errors.ts'
-import { formatBytes, formatLocalTime, formatTimeSpan, getLocalTimeZone, plural } from '../../core/format.ts'
+import { formatBytes, formatLocalTime, formatTimeSpan, plural } from '../../core/format.ts'
 import { getWindowStart } from '../../core/wal/pitr-plan.ts'
 import { formatWindow } from '../../monitoring/status/source-history.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
@@ -297,11 +297,9 @@ function renderForm(data: RestorePageData, context: FormContext): string {
               : ''),
         ),
   ]
-  const timeHint = `A time before the mistake, in ${getLocalTimeZone()}.`
+  const timeHint = `A time before the mistake, with its zone, like “${formatLocalTime(Date.now(), 'seconds')}”, or like “20m ago”. You can paste it from this page, psql or PostgreSQL's log.`
   const fields = [
-    isPointInTime
-      ? inputField('target.time', 'Target time', { type: 'datetime-local', required: true, hint: timeHint })
-      : '',
+    isPointInTime ? inputField('target.time', 'Target time', { required: true, hint: timeHint }) : '',
     html`<fieldset class="scopes"><legend class="visually-hidden">What to restore</legend>!${choices}</fieldset>`,
     partsHint && !isPointInTime
       ? inputField('parts[]', 'Parts', { hint: `Optional: ${partsHint}, separated by commas.` })

@@ -103,7 +103,7 @@ export function addFormRoutes(server: FastifyInstance, { client, config, service
  * property, and `parts[]` becomes a list split at commas outside double quotes. Text that the workflow accepts is never
  * converted, so a database may be named `true` or `[old]`.
  *
- * @throws INPUT_INVALID if a field contains malformed JSON or an impossible time.
+ * @throws INPUT_INVALID if a field contains malformed JSON.
  */
 export function parseFormInput(type: WorkflowType, fields: FormFields): Record<string, unknown> {
   const schemas: Record<string, z.ZodType> = WORKFLOWS[type].schema.shape
@@ -129,17 +129,13 @@ const FORM_CONVERSIONS: Partial<Record<WorkflowType, typeof applyRestoreScope>> 
   pointInTimeRecovery: applyRestoreScope,
 }
 
-const LOCAL_TIME = /^\d{4}-\d\d-\d\dT\d\d:\d\d(:\d\d)?$/
-
 /**
- * Converts the text of a form field to a boolean, a time, a JSON value or a string. A time without an offset is in the
- * server's time zone, which the page displays. JSON values come from hidden fields that repeat the input of an earlier
- * run.
+ * Converts the text of a form field to a boolean, a JSON value or a string. JSON values come from hidden fields that
+ * repeat the input of an earlier run.
  */
 function parseFieldValue(name: string, text: string): unknown {
   if (text === 'true' || text === 'false') return text === 'true'
   try {
-    if (LOCAL_TIME.test(text)) return new Date(text).toISOString()
     return /^[[{]/.test(text) ? JSON.parse(text) : text
   } catch (cause) {
     throw errors.inputInvalid(`The form field ${name} is not valid: ${messageOf(cause)}`, { object: name, cause })

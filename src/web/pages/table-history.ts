@@ -7,9 +7,7 @@ import { findNewestPoint } from '../../core/points/selection-rules.ts'
 import { describeTableChange, describeTableDrop } from '../../core/retention/table-changes.ts'
 import { listRecoveryPoints, openPoint } from '../../monitoring/status/list-points.ts'
 import { describeTableState, formatActivity, readTableReport } from '../../monitoring/status/table-report.ts'
-import { createSilentContext } from '../../core/progress.ts'
-import { listTableTransactions } from '../../restore/undo/search-wal.ts'
-import { createSemaphore } from '../../util/concurrency/semaphore.ts'
+import { searchTableBriefly } from '../search-table.ts'
 import type { FormContext } from './forms.ts'
 import { renderTransactions } from './table-transactions.ts'
 import type { WebContext } from '../api.ts'
@@ -19,25 +17,18 @@ import { renderPlot } from './recovery-points.ts'
 import { buildTableChoices, renderMarkBadges } from './restore-tables.ts'
 import { listTableMarks, repairButton, restoreFormUrl, tableHistoryUrl } from './table-changes.ts'
 
-/** The page waits for its search of the WAL, so that is short at first. */
-const FIRST_SEARCH_BYTES = 256 * 1024 ** 2
-
 /** Registers the page. `?table=NAME` selects a table, and `?further` searches as much WAL as a restore does. */
 export function addTableHistoryPage(server: FastifyInstance, context: WebContext): void {
   const { config, services } = context
-  const searches = createSemaphore(1)
 
-  /** One search runs at a time, and ends if its browser leaves. */
+  /** The search ends if its browser leaves. */
   async function renderTablePage(
     source: string,
     typed: string,
     isFurther: boolean,
     { signal, ...form }: FormContext & { signal: AbortSignal },
   ) {
-    const query = { source, tables: [typed], maxBytes: isFurther ? undefined : FIRST_SEARCH_BYTES }
-    const wal = await searches.run(() => listTableTransactions({ ...context, ...createSilentContext(signal) }, query), {
-      signal,
-    })
+    const wal = await searchTableBriefly(context, { source, table: typed, isFurther }, signal)
     const report = await readTableReport(services, config, source, typed, wal)
     const transactions = wal ? renderTransactions({ ...report, canSearchFurther: !isFurther }, wal, form) : ''
     return {

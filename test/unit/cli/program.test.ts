@@ -113,16 +113,26 @@ describe('invalid arguments', () => {
   it.each([
     [['backup', 'orders', '--kind', 'nope'], 'backup'],
     [['verify', 'orders', '--depth', 'deep'], 'verifyRestore'],
-    [['restore', 'orders', '--time', '2026-01-15 12:00'], 'pointInTimeRecovery'],
     [['restore', 'orders', '--target', 'end-of-log', '--target', 'xid=7'], 'pointInTimeRecovery'],
-    [['restore', 'orders', 'ID', '--time', '2026-01-15 12:00'], 'restore'],
     [['restore', 'orders', '--in-place', '--target', 'end-of-log', '--target', 'sequence=7'], 'restore'],
-    [['failover', 'orders', '--reason', 'x', '--failed-at', 'noon'], 'failover'],
   ] as const)('%j are refused before connecting to a server, with a valid example', async (args, type) => {
     const { code, stderr } = await holdfast('--json', ...NOWHERE, ...args)
     expect(code).toBe(EXIT.usage)
     expect(JSON.parse(stderr).error).toMatchObject({ code: 'INPUT_INVALID', object: type })
     expect(JSON.parse(stderr).error.next).toContain(JSON.stringify(WORKFLOWS[type].example))
+  })
+
+  it.each([
+    [['restore', 'orders', '--time']],
+    [['restore', 'orders', 'ID', '--time']],
+    [['restore', 'orders', '--as-of']],
+    [['recover', 'kit.age', '--time']],
+    [['failover', 'orders', '--reason', 'x', '--failed-at']],
+    [['drill', 'postpone', 'weekly', '--until']],
+  ])('%j ask for the zone of a time before connecting to a server', async (args) => {
+    const { code, stderr } = await holdfast(...NOWHERE, ...args, '2026-01-15 12:00')
+    expect(code).toBe(EXIT.usage)
+    expect(stderr).toContain('In which time zone is 2026-01-15 12:00?')
   })
 
   it.each([

@@ -1,5 +1,7 @@
 /** Tests each notification channel against a local server that records the messages. */
-import { afterAll, afterEach, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
+import { parse } from 'yaml'
+import { readGuideBlock } from '../../../../scripts/guide-blocks.ts'
 import type { NotificationMessage } from '../../../../src/contract/notify.ts'
 import { sendPing, send } from '../../../../src/monitoring/notify/send.ts'
 import {
@@ -207,6 +209,46 @@ describe('a webhook', () => {
   })
 })
 
+describe("a webhook's own body", () => {
+  const TEXT = 'a "quoted" {{title}} & b=c \\ $& $' + '{env:PATH}'
+  const readExample = (name: string) => {
+    const { channels } = parse(readGuideBlock('notifications.md', 'yaml', `${name}:`)).notifications
+    return JSON.stringify({ ...channels[name], url: receiver.url })
+  }
+
+  it("has the fields of the manual's examples for Telegram and Gotify", async () => {
+    vi.stubEnv('GOTIFY_TOKEN', 'application-token')
+    onTestFinished(() => void vi.unstubAllEnvs())
+    const headline = '[P2] orders: the last backup failed'
+    expect((await posted(readExample('telegram')))?.body).toEqual({
+      chat_id: -1001234567890,
+      text: expect.stringContaining(`${headline}\n\n${message.summary}`),
+    })
+    expect(await posted(readExample('gotify'))).toMatchObject({
+      headers: { authorization: 'Bearer application-token' },
+      body: { title: headline, message: expect.stringContaining('holdfast run show'), priority: 8 },
+    })
+  })
+
+  it.each(['json', 'form'])('keeps the text of a message as it is in the encoding %s', async (encoding) => {
+    vi.stubEnv('RECEIVER_KEY', 'a&"key"')
+    onTestFinished(() => void vi.unstubAllEnvs())
+    const body = JSON.stringify({ key: '$' + '{env:RECEIVER_KEY}', note: '<{{ summary }}>{{endedAt}}' })
+    const channel = `{ type: webhook, url: "${receiver.url}", encoding: ${encoding}, body: ${body} }`
+    expect((await posted(channel, { summary: TEXT }))?.body).toEqual({ key: 'a&"key"', note: `<${TEXT}>` })
+  })
+
+  it('gives customers no internal field', async () => {
+    const channel = `{ type: webhook, url: "${receiver.url}", audience: customers, body: { list: ["{{owner}}", 1] } }`
+    expect((await posted(channel, { customers: true }))?.body).toEqual({ list: ['', 1] })
+  })
+
+  it('is refused with an unknown placeholder', () => {
+    const channels = `{ channels: { ops: { type: webhook, url: "${receiver.url}", body: { text: "{{titel}}" } } } }`
+    expect(() => configOf(channels)).toThrow('{{titel}} is unknown')
+  })
+})
+
 describe('a receiver on a private network', () => {
   const to = (url: string, allowPrivateAddresses = false) =>
     send(
@@ -253,4 +295,20 @@ describe('a monitoring ping', () => {
     await sendPing(config, { signal: 'success' })
     expect(receiver.received.map(({ path }) => path)).toEqual(['/uuid/start', '/uuid', '/uuid/fail', '/beat'])
   })
+
+  it.each(['?status=up&msg=OK&ping=', ''])(
+    'tells a push monitor of success and failure, with the query "%s"',
+    async (query) => {
+      const ping = `${receiver.url}/api/push/token${query}`
+      const config = configOf(
+        '{ allowPrivateAddresses: true }',
+        `{ orders: { driver: files, root: /etc, repository: hot, ping: "${ping}" } }`,
+      )
+      for (const signal of ['start', 'success', 'fail'] as const) await sendPing(config, { source: 'orders', signal })
+      expect(receiver.received.map(({ method, path }) => `${method} ${path.split('&')[0]}`)).toEqual([
+        'GET /api/push/token?status=up',
+        'GET /api/push/token?status=down',
+      ])
+    },
+  )
 })
