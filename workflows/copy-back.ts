@@ -1,6 +1,6 @@
 /** The workflow that copies tables from a restored instance into the live database. */
 import { formatShortList } from '../src/core/format.ts'
-import { dataWorker } from './lib/activity-options.ts'
+import { cleanupWorker, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { findInstanceHost } from './lib/instance-host.ts'
@@ -8,17 +8,18 @@ import { unlessEmpty } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { takeClosingBackup } from './restore-steps/closing-backup.ts'
 import { takeSafetyBackup } from './restore-steps/protect-source.ts'
-import { toErrorCode, workflowFailure } from './lib/failure.ts'
+import { toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 
 /**
  * Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of
  * the source. A copy-back that only adds rows and tables waits for a confirmation only if `review` is set. A revert
  * changes live rows, so it needs a confirmation and takes a safety backup. A backup of the repaired data ends the run.
+ * An instance that has nothing more to copy back is removed.
  */
 export const copyBack = defineWorkflow('copyBack', {
   kind: 'copy back',
   async execute(input, run) {
-    const { source, tables, revert } = input
+    const { source, instance, tables, revert } = input
     const host = await findInstanceHost(input)
     const worker = dataWorker(host, 'restore')
 
@@ -48,7 +49,12 @@ export const copyBack = defineWorkflow('copyBack', {
 
     const closingBackup =
       result.isRepair && (await takeClosingBackup(run, source, `after the copy-back of ${formatShortList(tables)}`))
-    return { ...result, closingBackup, notes: unlessEmpty(run.notes), warnings: run.warnings }
+
+    // An instance that stays expires later.
+    const remove = () =>
+      cleanupWorker(host, { scheduleToCloseTimeout: '1m' }).removeUnusedInstance({ source, instance })
+    const isInstanceRemoved = (result.isComplete && (await remove().catch(tolerate(() => false)))) || undefined
+    return { ...result, closingBackup, isInstanceRemoved, notes: unlessEmpty(run.notes), warnings: run.warnings }
   },
 })
 

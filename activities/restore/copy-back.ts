@@ -22,7 +22,7 @@ import { requireNotStopped } from './instances.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { parseQualifiedName, unquoteKeywords } from '../../src/core/sql-lexer.ts'
 import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
-import { describeRevert } from '../../src/contract/table-preview.ts'
+import { describeRevert, listTablesToCopyBack } from '../../src/contract/table-preview.ts'
 import { matchTables } from '../../src/core/points/table-history.ts'
 import { writeSamples } from '../../src/restore/tables/sample-file.ts'
 import { readReceiptXid } from '../../src/restore/tables/transaction.ts'
@@ -41,6 +41,8 @@ interface InstanceMetadata
   dataTime?: string
   /** The tables whose rows were restored. Undefined if the whole database was restored. */
   restoredTables?: string[]
+  /** The tables that the preview offered to copy back. */
+  offeredTables?: string[]
 }
 const METADATA_FILE = 'holdfast-instance.json'
 
@@ -98,6 +100,7 @@ export function createCopyBackActivities(services: Services) {
           ...copied,
           unknownAfter,
           isRepair: true,
+          isComplete: isCompleteRepair(scope, copied) || undefined,
           warnings: [...copied.warnings, ...warnings],
         }
       })
@@ -106,6 +109,17 @@ export function createCopyBackActivities(services: Services) {
 }
 /** The activity that copies tables from a restored database into the live database. */
 export type CopyBackActivities = ReturnType<typeof createCopyBackActivities>
+
+/** Returns true if a copy-back has written everything that its instance was restored for, and nothing is left over. */
+function isCompleteRepair(
+  { offeredTables = [] }: InstanceMetadata,
+  { tables, relatedTables, dependents, warnings }: Omit<CopyBackResult, 'source' | 'instance'>,
+): boolean {
+  const isCopied = (offered: string) => tables.some(({ name, method }) => name === offered && method !== 'new table')
+  return (
+    offeredTables.length > 0 && offeredTables.every(isCopied) && !relatedTables && !dependents && warnings.length === 0
+  )
+}
 
 /** Checks that a request fits its instance, and returns what its preview and its copy need. */
 async function openInstance(services: Services, input: CopyBackInput, context: AttemptContext) {
@@ -249,7 +263,8 @@ export async function prepareCopyBack(
     ? await previewTables(scope, names)
     : { tables: [], unknown: [], samples: [] }
 
-  const metadata: InstanceMetadata = { ...origin, restoredTables, conditionTables }
+  const offeredTables = listTablesToCopyBack(tables)
+  const metadata: InstanceMetadata = { ...origin, restoredTables, conditionTables, offeredTables }
   await writeFile(join(dir, METADATA_FILE), JSON.stringify(metadata))
   if (samples.length > 0) await writeSamples(dir, samples)
 

@@ -29,6 +29,7 @@ import {
   readInstanceRecord,
   writeInstanceRecord,
 } from './instance-records.ts'
+import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 
 const log = logger('instances')
 
@@ -65,6 +66,16 @@ export function createInstanceActivities(services: Services) {
           })
         await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
       }),
+
+    /** Removes an instance before it expires, unless it was kept or changed, or is in use. Returns true if it is gone. */
+    async removeUnusedInstance({ source, instance }: { source: string; instance: string }): Promise<boolean> {
+      const dir = instanceDir(services, source, instance)
+      await withLockedRecord(dir, async (record) => {
+        if (record?.expiresAt === undefined || !(await isIdle(record)) || (await keepIfChanged(record))) return
+        await (await services.repositoryDriver(source, record.host)).destroy({ dir })
+      })
+      return !(await pathExists(dir))
+    },
   }
 }
 

@@ -54,9 +54,7 @@ async function prepareRepair(
     async run(lap) {
       const { instance } = await holdfast.run<{ instance: string }>('restore', 'shop', '--table', TABLE)
       lap(`${name} preview`)
-      ended = holdfast
-        .run('instance', 'copy-back', 'shop', instance, '--table', TABLE, '--yes')
-        .then(() => holdfast.run('instance', 'discard', 'shop', instance))
+      ended = holdfast.run('instance', 'copy-back', 'shop', instance, '--table', TABLE, '--yes')
       const committed = until(isRepaired, {
         timeoutMs: 3_600_000,
         everyMs: 250,

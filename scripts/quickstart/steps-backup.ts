@@ -145,7 +145,6 @@ export async function recoverFromMistake(session: QuickstartSession): Promise<st
   const restoredRows = await countRows()
   if (restoredRows !== expected)
     throw new Error(`the live database has ${restoredRows} of ${expected} rows after the copy-back`)
-  await runWorkflow(session, 'discardInstance', { source: 'shop', instance: report.instance })
   return `${found} of ${expected} rows recovered, WAL replay stopped at ${session.report.pitr.stoppedAt}`
 }
 
@@ -163,6 +162,5 @@ export async function undoTransaction(session: QuickstartSession): Promise<strin
   await runWorkflow(session, 'copyBack', { ...request, instance })
   const { length } = await primary.query('select from pgbench_tellers where tid < 0')
   if (length !== undo.deleted) throw new Error(`${length} of ${undo.deleted} rows came back`)
-  await runWorkflow(session, 'discardInstance', { source: request.source, instance })
   return `${describeCandidate(undo)}; exactly those are back`
 }

@@ -228,6 +228,10 @@ export interface CopyBackResult extends LostDependents {
   createdDependents?: string[]
   /** True if the copy-back changed a table of the application, or its dependent objects. */
   isRepair?: true
+  /** True if the instance has nothing more to copy back. */
+  isComplete?: true
+  /** True if the instance was then removed. It stays if it was kept or changed, or has a client. */
+  isInstanceRemoved?: true
   /** As in the report of the restore. */
   unknownAfter?: string
   /** The ID of the backup before a revert. */

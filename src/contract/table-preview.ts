@@ -14,7 +14,7 @@ export const hasPreview = ({ counts, changes }: Omit<RestoredTable, 'copyBack'>)
   counts !== undefined || Boolean(changes?.length)
 
 /** Returns the names of the restored tables that a copy-back may change. */
-export const listTablesToCopyBack = (tables: readonly RestoredTable[] = []): string[] =>
+export const listTablesToCopyBack = (tables: readonly Omit<RestoredTable, 'copyBack'>[] = []): string[] =>
   tables.filter((table) => hasPreview(table) && !table.isUnchanged).map(({ name }) => name)
 
 /**

@@ -173,9 +173,10 @@ describe('the first run', { timeout: 400_000 }, () => {
     try {
       expect(tables[0]?.changes.join()).toContain('set sources.orders.restore.connection')
       expect(await refusal(copyBack)).toMatchObject({ next: expect.stringContaining('restore.connection') })
-      await answer([...copyBack, '--credentials', '${file:orders}'])
-    } finally {
+      expect(await answer([...copyBack, '--credentials', '${file:orders}'])).toMatchObject({ isInstanceRemoved: true })
+    } catch (error) {
       await answer(['--config', file, 'instance', 'discard', 'orders', instance])
+      throw error
     }
     expect(await countInvoices()).toBe(100)
   })

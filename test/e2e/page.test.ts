@@ -74,8 +74,7 @@ describe('the web UI', () => {
     await op.getByRole('heading', { name: /has succeeded/ }).waitFor()
     const restored = `select rows, convalidated from totals, pg_constraint where contype = 'f'`
     expect(await cluster.query(restored, 'shop')).toEqual([{ rows: 1000, convalidated: true }])
-    await op.getByRole('button', { name: 'Discard' }).click()
-    await op.getByRole('heading', { name: /^Removal .* has succeeded/ }).waitFor({ timeout: 120_000 })
+    await op.getByText('The restored instance was removed').waitFor()
   })
 
   it('restores in place after confirmation', async () => {

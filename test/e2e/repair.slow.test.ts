@@ -96,11 +96,23 @@ it('brings deleted rows back with two commands, three backups later, and ends wi
   const copied = await cli(...command.split(' '), '--yes')
   expect(copied).toMatchObject({ code: 0, stdout: expect.stringMatching(/backed up in \w+_post_restore/) })
   expect(await countOrders()).toBe(1000)
+  expect(copied.stdout).toContain('removed the restored instance')
+  expect(await answer(withConfig(['instance', 'list']))).toMatchObject({ instances: [] })
 
   expect((await cli('status')).stdout).not.toContain('shrank')
   expect(await restoreOffline('after-copy-back')).toMatchObject({
     stdout: expect.stringMatching(/^restored \w+_post_restore/),
   })
+})
+
+it('does not remove an instance that the user has asked to keep', { timeout: 300_000 }, async () => {
+  await sql('delete from orders where id > 900')
+  const restored = await answer<RestoreReport>(withConfig(['restore', 'shop', '--table', 'orders']))
+  await cli('instance', 'keep', 'shop', restored.instance)
+  const { stdout } = await cli('instance', 'copy-back', 'shop', restored.instance, '--table', 'orders', '--yes')
+  expect(await countOrders()).toBe(1000)
+  const [, command = ''] = /to remove the restored instance: holdfast (.*)/.exec(stdout) ?? []
+  expect(await cli(...command.split(' '))).toMatchObject({ code: 0 })
 })
 
 it('does the same on the page', { timeout: 300_000 }, async () => {
@@ -163,6 +175,7 @@ it('selects a dump by time, also offline', { timeout: 120_000 }, async () => {
   const after = await backUp()
   for (const [requested, id] of [
     [time, before],
+    [`${time.slice(0, -1).replace('T', ' ')} UTC`, before],
     ['0m ago', after],
   ] as const) {
     const restored = await answer<{ instance: string }>(withConfig(['restore', 'shop', '--time', requested]))

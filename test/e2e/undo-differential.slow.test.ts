@@ -82,7 +82,7 @@ async function runRound(isDeletion: boolean, confirm: string): Promise<void> {
     const { instance, tables = [] } = await shop.stack.run('restore', { ...request, tables: ['items'], where })
     const names = tables.map(({ name }) => name)
     const copied = await shop.stack.run('copyBack', { ...request, instance, tables: names, confirm: revert && confirm })
-    await shop.stack.run('discardInstance', { source: 'shop', instance })
+    if (!copied.isInstanceRemoved) await shop.stack.run('discardInstance', { source: 'shop', instance })
 
     expect(copied.warnings).toEqual([])
     for (const [index, { rows }] of copied.tables.entries()) {

@@ -17,7 +17,7 @@ export async function previewRepair(site: ContinuousInstallation, table: string,
   return { ...report, code, text: formatWorkflowResult('restore', report).join('\n') }
 }
 
-/** Copies back all that a preview offers, and discards its instance. Returns the output. */
+/** Copies back all that a preview offers, and discards an instance that is left. Returns the output. */
 export async function confirmRepair(
   site: ContinuousInstallation,
   { instance, tables, revert }: RestoreReport,
@@ -32,7 +32,7 @@ export async function confirmRepair(
   ]
   const { code, stdout, stderr } = await site.cli('instance', 'copy-back', 'orders', instance, ...options)
   expect(code, stdout + stderr).toBe(exitCode)
-  await site.cli('instance', 'discard', 'orders', instance)
+  if (exitCode !== 0) await site.cli('instance', 'discard', 'orders', instance)
   return stdout
 }
 

@@ -1,6 +1,7 @@
 /** Tests copying rows from a restored table into the live database without changing any live row. */
 import { describe, expect, it } from 'vitest'
 import {
+  newReceipt,
   cluster,
   copyBack,
   live,
@@ -34,8 +35,26 @@ describe('copy-back of a table without a key', () => {
     ])
   })
 
+  it('names the way to insert the rows by counting, and its risk', async () => {
+    await mistake(KEYLESS, 'delete from victims where n = 2')
+    const advice = /--where true\. A row that was edited since then comes back as a duplicate/
+    expect(await preview('victims')).toMatch(advice)
+    expect((await copyBack('victims')).warnings).toMatchObject([{ message: expect.stringMatching(advice) }])
+    await copyBack('victims', { where: 'true' })
+    expect(await values('select n from victims order by n')).toEqual(['1', '2', '2', '3'])
+  })
+
+  it('refills an empty table, and only once', async () => {
+    await mistake(KEYLESS, 'truncate victims')
+    const dir = newReceipt()
+    expect(await preview('victims', { dir })).toBe('4 of 4 come back, 0 edited')
+    expect(await copyBack('victims', { dir })).toMatchObject({ tables: [{ method: 'merge', rows: 4 }], warnings: [] })
+    await copyBack('victims', { dir })
+    expect(await values('select n from victims order by n')).toEqual(['1', '2', '2', '3'])
+  })
+
   it('refuses a second copy-back and keeps the first new table', async () => {
-    await mistake(KEYLESS, 'delete from victims')
+    await mistake(KEYLESS, 'delete from victims where n > 1')
     await copyBack('victims')
     await expect(copyBack('victims')).rejects.toMatchObject({
       code: 'SOURCE_UNFIT',
@@ -270,6 +289,13 @@ describe('names with special characters', () => {
     await copyBack(table)
     expect(await values(`select * from ${table} order by 1`)).toEqual(['1 so so p', '2 so so q'])
   })
+})
+
+it('a sample begins with the key', async () => {
+  const wide = `create table wide (${[...'abcdefgh'].map((name) => `${name} int`)}, id int primary key); insert into wide (id) values (7)`
+  await mistake(wide, 'delete from wide')
+  const [sample] = (await previewNamedTables('wide')).samples
+  expect([sample?.columns.join(''), sample?.rows[0]?.[0]]).toEqual(['idabcdef', '7'])
 })
 
 describe('a name that matches no restored table', () => {

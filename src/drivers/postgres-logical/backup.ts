@@ -311,6 +311,7 @@ async function readServerState(
   const info = await readDatabaseInfo(monitor)
   const settings = await readServerSettings(monitor, config.verify.checks, {
     withDatabase: true,
+    connection,
     original: original && (await readRecordedSettings(original)),
   })
   const position = await readTimelinePosition(monitor, connection, signal)

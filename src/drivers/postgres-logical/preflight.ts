@@ -72,7 +72,7 @@ export async function preflightDatabase({
       await checkExtensions(binDir, needed, info.version, signal),
       await checkDumpLosses(client, tables),
       isBehindPooler(connection) ? await checkPooledDefaults(client, info) : undefined,
-      ...(await checkServerSettings(client, binDir)),
+      ...(await checkServerSettings(client, binDir, connection)),
       await checkCollations(client),
       checkRolePasswords(config, info),
       checkStandby(info, relations),

@@ -272,8 +272,12 @@ export async function inspectWalLibraries(binDir: string | undefined, list: stri
  *
  * @param binDir - The programs that restores use. If undefined, the libraries are not checked.
  */
-export async function checkServerSettings(client: Client, binDir: string | undefined): Promise<SourcePreflightCheck[]> {
-  const { unreadable, grants, provider } = await readSettingsAccess(client)
+export async function checkServerSettings(
+  client: Client,
+  binDir: string | undefined,
+  connection?: string,
+): Promise<SourcePreflightCheck[]> {
+  const { unreadable, grants, provider } = await readSettingsAccess(client, connection)
   const lists = await queryValue<string | null>(
     client,
     `select string_agg(setting, ',') from pg_settings where name ~ '_preload_libraries$'`,
@@ -283,7 +287,12 @@ export async function checkServerSettings(client: Client, binDir: string | undef
     if (binDir !== undefined && !(await findLibrary(binDir, name))) missing.push(name)
   const hidden = `the role may not read ${unreadable.join(', or ')}, so a restored instance may lack them`
   const absent = `the server preloads ${missing.join(', ')}, which the worker does not have in the installation of ${binDir}`
-  const advice = adviceCheck('server settings', false, hidden, `run in this database: ${grants}`)
+  const advice = adviceCheck(
+    'server settings',
+    false,
+    hidden,
+    `run once in the database postgres, or in this one: ${grants}`,
+  )
   return [
     // The backup records this gap and its restores report it, so it is not repeated in the result of every backup.
     ...(unreadable.length > 0 ? [{ ...advice, report: 'byBackup' as const }] : []),

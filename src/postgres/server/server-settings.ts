@@ -7,11 +7,20 @@ import { ignoreErrorCodes } from '../../core/errors.ts'
 import type { Artifact, Manifest } from '../../core/records/schemas.ts'
 import type { BackupJob, RestoreJob } from '../../driver-kit/job.ts'
 import { readPart } from '../../driver-kit/manifest.ts'
-import { type Client, queryColumn, queryRow, queryRows } from '../connection/client.ts'
+import {
+  withClient,
+  formatConnection,
+  parseConnection,
+  type Client,
+  queryColumn,
+  queryRow,
+  queryRows,
+} from '../connection/client.ts'
 import { FIRST_USER_OID } from '../restore/dependencies.ts'
 import { EXTENSIONS, listRecordedExtensions } from '../extensions.ts'
 import { detectProvider } from './providers.ts'
 import { splitNames, unquoteIdentifier } from '../../core/sql-lexer.ts'
+import { isBehindPooler } from '../connection/poolers.ts'
 
 /** Values by setting name, in the syntax of postgresql.conf and without quotes. */
 export type ServerSettings = Record<string, string>
@@ -130,6 +139,13 @@ interface DefinedSetting {
   isServerText: boolean
 }
 
+interface SettingsOptions {
+  withDatabase?: boolean
+  original?: RecordedSettings
+  /** As for {@link readSettingsAccess}. */
+  connection?: string
+}
+
 /**
  * Reads the settings of the server, as far as the session's role may. Takes no table locks.
  *
@@ -143,7 +159,7 @@ interface DefinedSetting {
 export async function readServerSettings(
   client: Client,
   checks: unknown,
-  { withDatabase = false, original }: { withDatabase?: boolean; original?: RecordedSettings } = {},
+  { withDatabase = false, original, connection }: SettingsOptions = {},
 ): Promise<RecordedSettings> {
   const recorded: RecordedSettings = { session: {}, libraries: {}, sizes: {}, unreadable: [] }
   const defined = await queryRows<DefinedSetting>(
@@ -162,7 +178,7 @@ export async function readServerSettings(
   }
   const definedNames = new Set(defined.map(({ name }) => name))
   const isCustom = (name: string) => CUSTOM_NAME.test(name) && !definedNames.has(name)
-  const access = await readSettingsAccess(client)
+  const access = await readSettingsAccess(client, original ? undefined : connection)
   recorded.unreadable = access.unreadable
   recorded.provider = access.provider
   if (original) {
@@ -171,17 +187,15 @@ export async function readServerSettings(
   }
   // Holdfast's sessions override some settings, whose configured values are therefore only in these sources. Later rows
   // take precedence.
-  const configured = await queryRows<{ name: string; value: string }>(
+  const overrides = await queryRows<ConfiguredSetting>(
     client,
-    `select lower(name) as name, value from (
-       ${access.canReadFiles && !original ? 'select name, setting, seqno from pg_file_settings where error is null' : "select '', '', 0"}
-       union all select split_part(item, '=', 1), substr(item, strpos(item, '=') + 1), 1e9 + setdatabase::int8
-       from pg_db_role_setting, unnest(setconfig) item
-       where setrole = 0 and (setdatabase = 0 or $1 and setdatabase = (select oid from pg_database where datname = current_database()))
-     ) configured (name, value, position) order by position`,
+    `select lower(split_part(item, '=', 1)) as name, substr(item, strpos(item, '=') + 1) as value
+     from pg_db_role_setting, unnest(setconfig) item
+     where setrole = 0 and (setdatabase = 0 or $1 and setdatabase = (select oid from pg_database where datname = current_database()))
+     order by setdatabase`,
     withDatabase,
   )
-  for (const { name, value } of configured) {
+  for (const { name, value } of [...((!original && access.fileSettings) || []), ...overrides]) {
     // A dump prints amounts of money in the format of its own session.
     if (isCustom(name) || (BEHAVIOUR.includes(name) && name !== 'lc_monetary')) recorded.session[name] = value
     else if (PRELOAD_LISTS.slice(1).includes(name)) recorded.libraries[name] = value
@@ -224,23 +238,48 @@ async function listReferencedSettings(client: Client, checks: unknown): Promise<
  * Describes the settings that the session's role cannot read (`unreadable`), and returns the statements that would
  * allow it (`grants`). The configuration files of a managed server do not count, because they are the provider's and no
  * customer can grant access to them.
+ *
+ * @param connection - The session's connection string. The files are the same in all databases, but a grant holds in
+ *   only one. With this parameter, a grant in the database `postgres` serves them all.
  */
-export async function readSettingsAccess(client: Client) {
+export async function readSettingsAccess(client: Client, connection?: string) {
   const provider = (await detectProvider(client))?.name
-  const { role, canReadAll, canReadFiles } = await queryRow<{
+  const { role, canReadAll, canUsePostgres } = await queryRow<{
     role: string
     canReadAll: boolean
-    canReadFiles: boolean
+    canUsePostgres: boolean
   }>(
     client,
     `select quote_ident(current_user) as role, pg_has_role('pg_read_all_settings', 'usage') as "canReadAll",
-       has_table_privilege('pg_file_settings', 'select') and has_function_privilege('pg_show_all_file_settings()', 'execute') as "canReadFiles"`,
+       exists (select from pg_database d where datname = 'postgres' and datname <> current_database() and datallowconn
+         and has_database_privilege(d.oid, 'connect')) as "canUsePostgres"`,
   )
+  let fileSettings = canReadAll ? await readFileSettings(client) : undefined
+  // Behind a pooler, that name can lead to another server.
+  if (!fileSettings && canReadAll && canUsePostgres && !provider && connection && !isBehindPooler(connection))
+    fileSettings = await withClient(
+      formatConnection(parseConnection(connection), { dbname: 'postgres' }),
+      {},
+      readFileSettings,
+    ).catch(() => undefined)
+
   const libraries = canReadAll ? [] : ['the preloaded libraries']
-  const custom = provider || (canReadAll && canReadFiles) ? [] : ['custom parameters that no definition or check names']
+  const custom = provider || fileSettings ? [] : ['custom parameters that no definition or check names']
   const onFiles = provider ? [] : ['select on pg_file_settings', 'execute on function pg_show_all_file_settings()']
   const grants = ['pg_read_all_settings', ...onFiles].map((grant) => `grant ${grant} to ${role}`).join('; ')
-  return { provider, canReadFiles: canReadAll && canReadFiles, unreadable: [...libraries, ...custom], grants }
+  return { provider, fileSettings, unreadable: [...libraries, ...custom], grants }
+}
+
+type ConfiguredSetting = { name: string; value: string }
+
+/** Returns the entries of the configuration files in their order, or undefined if the role may not read them. */
+async function readFileSettings(client: Client): Promise<ConfiguredSetting[] | undefined> {
+  const [isAllowed] = await queryColumn<boolean>(
+    client,
+    `select has_table_privilege('pg_file_settings', 'select') and has_function_privilege('pg_show_all_file_settings()', 'execute')`,
+  )
+  const sql = 'select lower(name) as name, setting as value from pg_file_settings where error is null order by seqno'
+  return isAllowed ? queryRows<ConfiguredSetting>(client, sql) : undefined
 }
 
 /** Stores the settings as an artifact of a backup. */

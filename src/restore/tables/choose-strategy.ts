@@ -19,9 +19,9 @@ export type TableRestorePlan = { table: TableInfo; target: string } & (
   | { way: 'merge'; existing: TableInfo; key: string[] }
   /**
    * Writes the restored rows to a new table. If the user did not ask for a new table, `reason` explains why the rows
-   * cannot be merged into the live table.
+   * cannot be merged into the live table, and `advice` says how they can.
    */
-  | { way: 'new table'; reason?: string }
+  | { way: 'new table'; reason?: string; advice?: string }
 )
 
 /** `key` is empty if the table has no unique key, and equal rows are counted. */
@@ -29,6 +29,9 @@ export type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 
 /** The advice that ends most refusals. */
 export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
+
+const COUNTING_HINT =
+  'To insert the missing rows by counting equal ones, repeat the restore with --where true. A row that was edited since then comes back as a duplicate'
 
 export interface NewTableNaming {
   /** The name of the new table, as the user typed it. */
@@ -39,8 +42,8 @@ export interface NewTableNaming {
 
 /**
  * Chooses the strategy for one table. Without a key, an updated row looks like a missing one. Such a table is therefore
- * merged only with `allowsNoKey`, which says that a condition, a foreign key or the WAL selects the rows. `obstacle` is
- * a further reason not to merge.
+ * merged only with `allowsNoKey`, which says that a condition, a foreign key or the WAL selects the rows, or that
+ * the live table is empty. `obstacle` is a further reason not to merge.
  */
 export async function planTableRestore(
   live: Client,
@@ -50,9 +53,10 @@ export async function planTableRestore(
   if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
   const existing = await findTable(live, table.name)
   if (!existing) return { way: 'recreate', table, target: table.name }
+  const isCountable = !hasInheritance(table) && !hasInheritance(existing)
   const key =
     table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join())) ??
-    (allowsNoKey && !hasInheritance(table) && !hasInheritance(existing) ? [] : undefined)
+    (allowsNoKey && isCountable ? [] : undefined)
   let reason = key ? (findMergeProblem(table, existing) ?? obstacle) : 'the table has no unique key to match rows by'
   // COPY cannot read a generated column.
   const isKeyGenerated = existing.columns.some(({ name, isGenerated }) => isGenerated && key?.includes(name))
@@ -64,7 +68,19 @@ export async function planTableRestore(
     'select quote_ident($1)',
     appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`),
   )
-  return { way: 'new table', table, target: `${table.schema}.${name}`, reason }
+  const lacksOnlyKey = !key && isCountable && (findMergeProblem(table, existing) ?? obstacle) === undefined
+  const advice = lacksOnlyKey ? COUNTING_HINT : undefined
+  return { way: 'new table', table, target: `${table.schema}.${name}`, reason, advice }
+}
+
+/**
+ * Returns true if the live table exists and has no row, so that none of its rows can be an updated one. Returns false
+ * if the query could run user-defined code.
+ */
+export async function isLiveTableEmpty(live: Client, { name }: TableInfo): Promise<boolean> {
+  const existing = await findTable(live, name)
+  if (!existing || (await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)).length > 0) return false
+  return (await queryColumn(live, `select true from ${existing.name} limit 1`)).length === 0
 }
 
 /** Returns true if a table has children that PostgreSQL does not route inserted rows to. */

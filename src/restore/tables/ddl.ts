@@ -85,14 +85,14 @@ export async function buildTableDdl(
 
 async function buildNewTableDdl(
   sessions: TableRestoreSessions,
-  { table, target, reason }: Extract<TableRestorePlan, { way: 'new table' }>,
+  { table, target, reason, advice }: Extract<TableRestorePlan, { way: 'new table' }>,
   avoidedPublications: readonly string[],
 ): Promise<Partial<TableDdl>> {
   const { restored, live } = sessions
   const { name, columns, tree, isPartitioned } = table
   const warnings = toWarnings(
     'restored-differently',
-    reason ? `the rows of ${name} are in ${target} only, because ${reason}` : undefined,
+    reason ? `the rows of ${name} are in ${target} only, because ${reason}${advice ? `. ${advice}` : ''}` : undefined,
   )
   if (tree.length > 1 && !isPartitioned)
     warnings.push({

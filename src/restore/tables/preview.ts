@@ -209,7 +209,9 @@ async function describePlan(
     return { changes: ['No row matches the condition'], isUnchanged: true }
   if (plan.way === 'new table')
     return {
-      changes: [`Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`],
+      changes: [
+        `Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`,
+      ].concat(plan.advice ?? []),
       written: await listWritten(),
     }
   if (plan.way === 'recreate') {

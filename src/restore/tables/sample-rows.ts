@@ -7,14 +7,14 @@ import type { TableInfo } from './table-info.ts'
 
 const LIMITS = { rows: 3, columns: 7, lineLength: 160 }
 
-/** Returns the first columns of the first rows of `from`, which is a FROM clause with the alias `t`. */
+/** Returns the key and the first other columns of the first rows of `from`, which is a FROM clause with the alias `t`. */
 export async function readSampleRows(
   restored: Client,
-  table: Pick<TableInfo, 'name' | 'columns'>,
+  table: Pick<TableInfo, 'name' | 'columns'> & Partial<Pick<TableInfo, 'keys'>>,
   from: string,
 ): Promise<SampleRows> {
   const stored = table.columns.filter(({ virtualExpression }) => virtualExpression === null)
-  const columns = stored.slice(0, LIMITS.columns).map(({ name }) => name)
+  const columns = [...new Set([...(table.keys?.[0] ?? []), ...stored.map(({ name }) => name)])].slice(0, LIMITS.columns)
   // `concat` calls the output function of a type. Unlike a cast, a table's owner cannot redefine that.
   const values = columns.map(
     (name) => `case num_nulls(t.${name}) when 1 then 'NULL' else left(concat(t.${name}) collate "C", 200) end`,

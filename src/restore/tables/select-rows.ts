@@ -18,7 +18,7 @@ import {
   withSessions,
 } from '../../postgres/restore/restore-sessions.ts'
 import { readJson, writeDurably } from '../../util/filesystem/durable-files.ts'
-import { type MergePlan, type NewTableNaming, planTableRestore } from './choose-strategy.ts'
+import { isLiveTableEmpty, type MergePlan, type NewTableNaming, planTableRestore } from './choose-strategy.ts'
 import { compareRows, listIdentifyingColumns } from './compare-rows.ts'
 import { matchCondition } from './condition.ts'
 import { createLossTracker, type LossTracker, limitToRemoved, type RemovedRows } from './loss-tracker.ts'
@@ -127,9 +127,9 @@ async function compareTables(sessions: TableRestoreSessions, scope: TableRestore
   const changes = new Map<string, TableChanges>()
   for (const table of tables) {
     const condition = getCondition(scope, table)
-    const loss = await tracker.compare(table, {
-      allowsNoKey: condition.where !== undefined || scope.undo !== undefined,
-    })
+    const isSelected = condition.where !== undefined || scope.undo !== undefined
+    const allowsNoKey = isSelected || (table.keys.length === 0 && (await isLiveTableEmpty(sessions.live, table)))
+    const loss = await tracker.compare(table, { allowsNoKey })
     if (!loss) continue
     const matches = await matchCondition(restored, table, condition, `${table.name} t`)
     await loss.mark(true, matches)

@@ -55,7 +55,10 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
   verifyRestore: formatVerificationResult,
   restore: formatRestoreReport,
   pointInTimeRecovery: formatRestoreReport,
-  copyBack: (result) => [...formatCopyBackResult(result), formatDiscardHint(result)],
+  copyBack: (result) => [
+    ...formatCopyBackResult(result),
+    result.isInstanceRemoved ? `removed the restored instance ${result.instance}` : formatDiscardHint(result),
+  ],
   recoverSite: formatSiteRecovery,
   deleteRecoveryPoint: formatDeletion,
   checkRepository: ({ repositories, warnings }) => [

@@ -203,6 +203,7 @@ function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: 
     })
     sections.push(panel('Dependent objects that are still missing', [renderDependents(result), form]))
   }
+  if (result.isInstanceRemoved) return sections.join('') + html`<p class="quiet">The restored instance was removed.</p>`
   const instanceNote = html`<p>The instance <a href="/instances">${instance}</a> stays until it expires or is discarded.</p>`
   return (
     sections.join('') + panel('Restored instance', [instanceNote, renderInstanceActions({ source, instance }, context)])

@@ -120,15 +120,20 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     })
     expect([warnings, rows]).toEqual([[], ANSWER])
 
-    await cluster.query(advice?.next?.replace(/^.*?: /, '') ?? '', 'app')
-    const recorded = JSON.parse(
-      await readPart(await takePoint(driver, repository, nextRequest()), source(), 'settings'),
-    )
-    expect(recorded).toMatchObject({
-      session: { 'app.only_checked': 'yes' },
-      preloads: ['pg_stat_statements'],
-      unreadable: [],
-    })
+    // The grants work in the source's database, and also only in `postgres`.
+    const grants = advice?.next?.replace(/^.*?: /, '') ?? ''
+    for (const database of ['app', 'postgres']) {
+      await cluster.query('drop owned by reader', 'app')
+      await cluster.query(grants, database)
+      const recorded = JSON.parse(
+        await readPart(await takePoint(driver, repository, nextRequest()), source(), 'settings'),
+      )
+      expect(recorded).toMatchObject({
+        session: { 'app.only_checked': 'yes' },
+        preloads: ['pg_stat_statements'],
+        unreadable: [],
+      })
+    }
   })
 
   it('warns if the worker lacks a preloaded library, and fails permanently if the database needs it', async () => {

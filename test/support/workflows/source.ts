@@ -120,6 +120,7 @@ export function sourceFakes(own: Fakes = {}): Fakes {
     }),
     dropKeptDatabase: async () => undefined,
     keepInstance: async () => undefined,
+    removeUnusedInstance: async () => true,
     listHostInstances: async () => [],
     writeAuditRecord: async () => ({ writer: 'test', number: 1 }),
     ...own,
