@@ -33,6 +33,7 @@ export const VIEWS: Record<keyof typeof SAMPLE_INSTALLATIONS, Record<string, str
     'group-not-ready': '/groups/payments',
     'repositories-100': '/repositories',
   },
+  small: { 'overview-small': '/', 'source-small': '/sources/shop' },
   frequent: { 'overview-frequent': '/' },
   empty: { 'overview-empty': '/', 'groups-empty': '/groups', 'runs-empty': '/runs', 'audit-empty': '/audit' },
   unused: { 'overview-unused': '/', 'source-unused': '/sources/shop', 'repositories-local': '/repositories' },

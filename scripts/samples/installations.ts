@@ -167,6 +167,7 @@ const large: SampleInstallation = {
   config: {
     repositories: REPOSITORIES,
     sources: Object.fromEntries(NAMES.map((name) => [name, database(name, { replicas: ['offsite'] })])),
+    failoverGroups: { payments: FAILOVER_GROUP },
   },
   points: NAMES.flatMap((name, at) =>
     dailyPoints(name, 91 - (at % 7) * 9, at === 41 ? 3 * DAY : 20 + at * 3, 1e8 * (1 + ((at * 37) % 90)), (day) =>
@@ -205,11 +206,24 @@ const frequent: SampleInstallation = {
   nextBackup: ago(-1),
 }
 
+const small: SampleInstallation = {
+  config: {
+    repositories: { hot: { type: 'folder', path: '/home/ana/backups/repository' } },
+    sources: {
+      'holdfast-config': { driver: 'files', root: '/home/ana/backups', repository: 'hot', freshness: '25h' },
+      shop: database('localhost', { repository: 'hot' }),
+    },
+  },
+  points: [...dailyPoints('holdfast-config', 3, 330, 4e3), ...dailyPoints('shop', 3, 360, 8e8)],
+  runs: [sampleRun('backup', 'holdfast-config', 330, 2), sampleRun('backup', 'shop', 360, 21)],
+}
+
 /**
- * `typical` has three sources, one of them failing. `large` has 100. `starting` is taking its first backups. `frequent`
+ * `small` is three days after `init`. `typical` has three sources, one of them failing. `large` has 100. `starting` is taking its first backups. `frequent`
  * verifies one backup a day.
  */
 export const SAMPLE_INSTALLATIONS = {
+  small,
   typical,
   large,
   frequent,

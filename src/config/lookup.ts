@@ -273,3 +273,6 @@ export function classifyDrillSubject(
 /** Returns the name of the source that a member of a recovery set refers to. */
 export const getMemberName = (member: string | { name: string }): string =>
   typeof member === 'string' ? member : member.name
+
+/** The source with which `holdfast init` backs up the configuration file. */
+export const CONFIG_SOURCE = 'holdfast-config'

@@ -36,7 +36,11 @@ export const SESSION_COOKIE = 'holdfast'
 const LOCAL_VIEWER: Principal = { name: 'somebody on this machine', role: 'viewer', by: 'declared' }
 
 /** Registers the hook that authenticates and authorizes every request. */
-export function addAuthentication(server: FastifyInstance, { access }: Pick<Config, 'access'>): void {
+export function addAuthentication(
+  server: FastifyInstance,
+  { access, failoverGroups }: Pick<Config, 'access' | 'failoverGroups'>,
+): void {
+  const hasGroups = Object.keys(failoverGroups).length > 0
   server.decorateRequest('person')
   server.addHook('onRequest', async (request, reply) => {
     refuseTokenInUrl(request)
@@ -45,7 +49,7 @@ export function addAuthentication(server: FastifyInstance, { access }: Pick<Conf
     if (config.open) return
     const person = await authenticateRequest(request, access)
     if (person) {
-      request.person = person
+      request.person = { ...person, hasGroups }
       if (person.agent && request.routeOptions.url !== '/mcp')
         throw errors.permissionDenied(`The token of ${person.name} is for an agent, and is valid only for /mcp`, {
           object: person.name,

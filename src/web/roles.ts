@@ -13,6 +13,8 @@ export interface Principal {
   by: Authentication
   /** Marks an AI agent. An agent can only request destructive operations, and a person must confirm them. */
   agent?: true
+  /** False if the installation has no failover group, which the user's navigation then leaves out. */
+  hasGroups?: boolean
 }
 
 /** Returns the fields that identify the user in a workflow update. */

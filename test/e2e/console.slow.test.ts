@@ -61,6 +61,10 @@ it('draws the plots under the Content Security Policy, and again after a live up
 it('asks for the reason of a hold without JavaScript', async () => {
   const tab = await openTab(SAMPLE_INSTALLATIONS.typical, false)
   await tab.goto('/sources/orders')
+  await tab
+    .getByRole('row', { name: /On hold/ })
+    .getByRole('button', { name: 'More' })
+    .click()
   await tab.getByRole('button', { name: 'Release', exact: true }).click()
   await tab.getByRole('textbox', { name: 'Reason' }).fill('case closed')
   const button = tab.getByRole('button', { name: 'Release the recovery point' })

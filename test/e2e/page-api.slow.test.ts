@@ -242,6 +242,7 @@ it('an admin downloads a dump of several objects in the browser, and its instruc
   onTestFinished(async () => void (await Promise.all([browser.close(), target.destroy()])))
   const ana = await signIn(browser, page.url, tokens.admin)
   await ana.goto('/sources/shop')
+  await ana.getByRole('button', { name: 'More' }).first().click()
   await ana.getByRole('link', { name: 'Download' }).first().click()
   await ana.getByRole('heading', { name: `Download ${id}` }).waitFor()
   await expectAccessible(ana)

@@ -113,6 +113,7 @@ describe('with a real source', () => {
     await submit('Back up now')
     await see('has passed its verification')
     await tab.goto('/sources/shop')
+    await open('More')
     await submit('Verify')
     await see(/has passed (\d+) of \1 checks/)
     await tab.goto('/sources/shop')
@@ -133,6 +134,7 @@ describe('with a real source', () => {
       ['Release', 'is released.'],
     ] as const) {
       await tab.goto('/sources/shop')
+      await open('More')
       await open(label)
       await fillReason()
       await submit(`${label} the recovery point`)
@@ -154,6 +156,7 @@ describe('with a real source', () => {
 
   it('downloads a recovery point', async () => {
     await tab.goto('/sources/shop')
+    await open('More')
     await tab.getByRole('link', { name: 'Download' }).first().click()
     const [download] = await Promise.all([tab.waitForEvent('download'), submit('Download ZIP file')])
     expect([download.suggestedFilename(), await download.failure()]).toEqual([

@@ -2,7 +2,7 @@
 import { mkdir, rm } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
 import { loadConfig } from '../../config/load.ts'
-import { getConfigEntry } from '../../config/lookup.ts'
+import { CONFIG_SOURCE, getConfigEntry } from '../../config/lookup.ts'
 import { assignSourceNames } from '../../config/discovery/server-sources.ts'
 import { fileExistsError, writeNewFile } from '../../util/filesystem/new-file.ts'
 import { appendDatabase } from '../../postgres/connection/conninfo.ts'
@@ -166,9 +166,8 @@ interface NamedDatabase extends DiscoveredDatabase {
   source: string
 }
 
-/** The names of the server source and of the source that backs up the configuration. */
+/** The name of the server source. */
 const SERVER_SOURCE = 'all-databases'
-const CONFIG_SOURCE = 'holdfast-config'
 
 /** Assigns a valid, unique source name to each database that is backed up. */
 export async function nameSources(databases: readonly DiscoveredDatabase[]): Promise<NamedDatabase[]> {

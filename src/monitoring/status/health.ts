@@ -27,6 +27,7 @@ import { warmStandbyReasons } from './warm-standbys.ts'
 import { repositoryReasons } from './repository-reasons.ts'
 import { missingProgramReasons } from './missing-programs.ts'
 import { type Health, HEALTHS, REASONS } from './reason-codes.ts'
+import { CONFIG_SOURCE } from '../../config/lookup.ts'
 
 /** A problem that makes a source or the installation unhealthy. */
 export interface HealthReason {
@@ -122,9 +123,11 @@ export function formatHealthHeadline({
   return `${share} ${unhealthy.length === 1 ? 'needs' : 'need'} attention.`
 }
 
-/** Sorts sources by health, the worst first, and then by name. */
-export const sortByHealth = (sources: readonly SourceOverview[]): SourceOverview[] =>
-  sources.toSorted((a, b) => compareHealth(a, b) || (a.source < b.source ? -1 : 1))
+/** Sorts sources by health, the worst first, and then by name. Holdfast's own files and dropped databases come last. */
+export function sortByHealth(sources: readonly SourceOverview[]): SourceOverview[] {
+  const rank = ({ source, dropped }: SourceOverview) => (dropped?.isAccepted ? 2 : Number(source === CONFIG_SOURCE))
+  return sources.toSorted((a, b) => compareHealth(a, b) || rank(a) - rank(b) || (a.source < b.source ? -1 : 1))
+}
 
 type SourceReason = Omit<HealthReason, 'health'>
 /** A health problem, with the names of the affected sources in `affects`. */

@@ -5,6 +5,8 @@ import { formatLocalTime } from '../../core/format.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
 import type { Health } from '../../monitoring/status/reason-codes.ts'
+import type { SourceOverview } from '../../monitoring/status/health.ts'
+import type { DRIVERS } from '../../drivers/registry.ts'
 
 export const HEALTH_LABELS: Record<Health, string> = {
   failing: 'Failing',
@@ -31,6 +33,28 @@ const HEALTH_TONES: Partial<Record<Health, Tone>> = {
 export const getHealthTone = (health: Health): Tone => HEALTH_TONES[health] ?? 'warn'
 export const healthBadge = (health: Health): string => badge(getHealthTone(health), HEALTH_LABELS[health])
 
+/** A database whose drop was accepted gets no more backups, so it is not shown as healthy. */
+export const sourceBadge = ({ health, dropped }: SourceOverview): string =>
+  dropped?.isAccepted && health === 'recoverable' ? badge('neutral', 'Dropped') : healthBadge(health)
+
+const DRIVER_LABELS: Record<string, string> = {
+  bucket: 'S3 bucket',
+  command: 'Your own commands',
+  files: 'Files',
+  nats: 'NATS JetStream',
+  'postgres-logical': 'PostgreSQL database',
+  'postgres-physical': 'PostgreSQL server',
+  qdrant: 'Qdrant',
+  'raft-cluster': 'Raft cluster',
+  redis: 'Redis',
+  rocksdb: 'RocksDB',
+  sqlite: 'SQLite database',
+  temporal: 'Temporal',
+  vault: 'Vault',
+} satisfies Record<keyof typeof DRIVERS, string>
+/** Says what a source of this driver is, in a user's words. */
+export const describeDriver = (driver: string): string => DRIVER_LABELS[driver] ?? driver
+
 /** HTML that is already escaped. The items of a list are concatenated. */
 type Html = string | readonly string[]
 
@@ -55,6 +79,11 @@ export function pageHeading(title: string, { parent, status, description, action
 export const actionBar = (actions: Html = ''): string =>
   html`!${actions}` === '' ? '' : html`<div class="actions">!${actions}</div>`
 
+/** Renders a button that opens further actions. Renders nothing without actions. It needs no JavaScript. */
+export const actionMenu = (id: string, actions: Html): string =>
+  html`!${actions}` &&
+  html`<button class="second" popovertarget="${id}">More</button><div class="menu" id="${id}" popover>!${actions}</div>`
+
 /** Renders a box with an optional title. To place panels side by side, wrap them in `<div class="columns">`. */
 export function panel(title: string | undefined, body: Html, actions?: Html): string {
   const header = title && html`<header><h2>${title}</h2>!${actionBar(actions)}</header>`
@@ -68,7 +97,7 @@ interface CardHeader {
   status: Html
 }
 
-/** Renders the summary of a source, failover group or repository, with a coloured edge. */
+/** Renders the summary of a failover group or repository, with a coloured edge. */
 export const card = (tone: Tone, { title, subtitle, status }: CardHeader, body: Html): string =>
   html`<section class="panel card ${tone}"><header><h2>!${title}</h2>!${subtitle && html`<span class="quiet">${subtitle}</span>`}!${status}</header>!${body}</section>`
 
@@ -148,4 +177,5 @@ export const OUTCOME_BADGES: Record<RunListing['outcome'], readonly [Tone, label
 }
 
 /** Renders an ISO 8601 time in the server's time zone, with the name of that zone. */
-export const renderTime = (time: string): string => html`<time datetime="${time}">${formatLocalTime(time)}</time>`
+export const renderTime = (time: string, precision?: 'seconds'): string =>
+  html`<time datetime="${time}">${formatLocalTime(time, precision)}</time>`

@@ -5,19 +5,19 @@
 import { html } from 'ghtml'
 import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../monitoring/status/health.ts'
-import { formatPotentialLoss, missesRpo, missesRto } from '../../monitoring/status/recovery-objectives.ts'
+import { missesRpo, missesRto } from '../../monitoring/status/recovery-objectives.ts'
 import { EXPORT_KIT_COMMAND } from '../../monitoring/status/recovery-kit.ts'
 import { describeMissingSandboxes, type QueueStatus } from '../../temporal/task-queues.ts'
 import { runPagePath } from '../../contract/urls.ts'
 import { actionBar, commandSnippet, linkButton, notice, renderTime } from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
 import { formatStandbyStatus } from '../../monitoring/status/warm-standbys.ts'
+import { findEarliestMoment } from '../../monitoring/status/overview.ts'
 
 /** Returns the key figures of a source as terms and HTML values. `now` is in epoch milliseconds. */
 export function listSourceFigures(source: SourceOverview, now: number): [term: string, value: string][] {
   if (source.isUnknown) return []
-  const { points, newest, newestAt, verified, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
-  const loss = points === 0 ? 'everything' : formatPotentialLoss(source)
+  const { newest, newestAt, verified, restoreSeconds, rpoSeconds, rtoSeconds, sizeBytes, next } = source
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
   const unverified: [string, string][] =
@@ -25,18 +25,39 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   const standby: [string, string][] = source.warmStandby
     ? [[`Warm standby on ${source.warmStandby.server}`, html`${formatStandbyStatus(source.warmStandby, now)}`]]
     : []
-  const [oldest] = source.history?.windows ?? []
-  const history: [string, string][] = oldest ? [['Can go back to', renderTime(oldest.from)]] : []
+  const earliest = findEarliestMoment(source)
+  const [loss, lossNote] = describeLoss(source)
   return [
     ...unverified,
     ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],
-    ...history,
-    ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source))],
+    ['Can go back to', earliest ? renderTime(earliest) + renderYear(earliest, now) : '–'],
+    ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source)) + lossNote],
     ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],
     ...standby,
     ['Size', sizeBytes === undefined ? '–' : formatBytes(sizeBytes)],
     ['Next backup', next === undefined ? unscheduled : `in ${formatTimeSpan(now, next)}`],
   ]
+}
+
+/** Half a year. Times are shown without their year, which an older one needs. */
+const YEAR_NEEDED_MS = 183 * 86_400_000
+const renderYear = (time: string, now: number): string =>
+  now - Date.parse(time) > YEAR_NEEDED_MS ? ` <small class="quiet">in ${new Date(time).getFullYear()}</small>` : ''
+
+/** Returns the loss of a default restore, and the HTML of a remark if no verified backup achieves that. */
+function describeLoss({
+  points,
+  dropped,
+  lossSeconds,
+  defaultLossSeconds = lossSeconds,
+}: SourceOverview): [string, string] {
+  if (dropped) return ['–', html`<small class="quiet">dropped by !${renderTime(dropped.at)}</small>`]
+  if (points === 0) return ['everything', '']
+  if (defaultLossSeconds === undefined) return ['unknown', '']
+  const loss = formatDuration(defaultLossSeconds)
+  const verified = lossSeconds === undefined ? undefined : formatDuration(lossSeconds)
+  const remark = verified ? `${verified} from a verified backup` : 'not verified'
+  return [loss, verified === loss ? '' : html` <small class="quiet">${remark}</small>`]
 }
 
 /**
@@ -50,15 +71,15 @@ function renderWithObjective(value: string, objective: number | undefined, isMis
 
 /**
  * Renders each health problem with its cause and the command that fixes it. The most severe problem has a button
- * instead of the command, if the user may start the fix.
+ * instead of the command, if the user may start the fix. `prefix` is HTML that precedes each problem.
  */
-export function renderReasons(reasons: readonly HealthReason[], context: FormContext): string[] {
+export function renderReasons(reasons: readonly HealthReason[], context: FormContext, prefix = ''): string[] {
   return reasons.map(({ text, detail, command, remedy, run }, index) => {
     const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'
     const button = remedy && index === 0 ? startForm(context, remedy.type, label, remedy.input) : ''
     const actions = (run === undefined ? '' : linkButton('Open the run', runPagePath(run))) + button
     const cause = detail && html`<p class="quiet">${detail}</p>`
-    return html`<div class="reason"><div><b>${text}.</b>!${cause}</div>!${actionBar(actions || commandSnippet(command))}</div>`
+    return html`<div class="reason"><div>!${prefix}<b>${text}.</b>!${cause}</div>!${actionBar(actions || commandSnippet(command))}</div>`
   })
 }
 

@@ -53,12 +53,13 @@ export function renderPage(
 <link rel="icon" href="/icon.svg"><link rel="stylesheet" href="/style.css">!${live}!${hasPlots ? '<script src="/plots.js" defer></script>' : ''}</head>
 <body!${person ? '' : ' class="signed-out"'}><header><a class="skip" href="#main">Skip to content</a>
 <a class="brand" href="/">Holdfast</a>
-!${person && renderNavigation(section) + renderCurrentUser(person)}</header><main id="main">!${main}</main>
+!${person && renderNavigation(section, person) + renderCurrentUser(person)}</header><main id="main">!${main}</main>
 <footer>As of !${renderTime(at)}</footer></body></html>`
 }
 
-function renderNavigation(current: PageOptions['section']): string {
-  const links = Object.entries(SECTIONS).map(
+function renderNavigation(current: PageOptions['section'], { hasGroups = true }: Principal): string {
+  const sections = Object.entries(SECTIONS).filter(([section]) => hasGroups || section !== 'groups')
+  const links = sections.map(
     ([section, { path, label, icon }]) =>
       html`<a href="${path}"!${section === current ? ' aria-current="true"' : ''}><svg viewBox="0 0 24 24" aria-hidden="true"><path d="${icon}"/></svg>${label}</a>`,
   )

@@ -2,7 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
-import { formatList, plural } from '../../core/format.ts'
+import { formatList } from '../../core/format.ts'
 import { formatRepositoryLocation, getLocalPath } from '../../repository/stores/registry.ts'
 import type { WaitingRun } from '../../monitoring/status/failover-groups.ts'
 import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
@@ -15,7 +15,6 @@ import {
 import { findKitReminder } from '../../monitoring/status/recovery-kit.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
-import type { RunListing } from '../../temporal/runs/describe.ts'
 import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
@@ -23,17 +22,16 @@ import { runPagePath } from '../../contract/urls.ts'
 import { dayLegend, dayStrip } from './calendar.ts'
 import {
   bulletList,
-  card,
+  describeDriver,
   emptyState,
-  figureList,
   getHealthTone,
   HEALTH_LABELS,
-  healthBadge,
   linkButton,
   notice,
   panel,
   renderTable,
   renderTime,
+  sourceBadge,
   sourceLink,
 } from './components.ts'
 import { drillStandingPanel } from './drill-standing.ts'
@@ -47,12 +45,10 @@ import { retiredSourcesLine } from './retired-source.ts'
 import { runsPanel } from './runs.ts'
 import { siteLossPanel } from './site-loss.ts'
 import { HEALTHS } from '../../monitoring/status/reason-codes.ts'
+import { CONFIG_SOURCE } from '../../config/lookup.ts'
 
-/**
- * Up to this number of sources, each has a card. Above it, only the worst problems have cards, and the other sources
- * have rows.
- */
-const MAX_CARDS = 6
+/** The problems of at most this many sources are explained above the table. More sources than that get a filter. */
+const MAX_EXPLAINED = 6
 const MAX_LOCATIONS = 3
 /** How often an open page asks remote repositories for the record of the recovery kit. */
 const KIT_CHECK_INTERVAL_MS = 600_000
@@ -63,10 +59,12 @@ type SourceFilter = z.infer<typeof filterSchema>
 interface OverviewPageData {
   overview: Overview
   filter: SourceFilter
-  cards: readonly SourceOverview[]
-  rows: readonly SourceOverview[]
-  /** The name and location of each repository. */
-  locations: readonly (readonly [name: string, location: string])[]
+  /** The sources that match the filter. */
+  sources: readonly SourceOverview[]
+  /** The worst of them, with the causes of their problems. */
+  explained: readonly SourceOverview[]
+  /** The location of each repository. */
+  locations: readonly string[]
   withoutRemoteCopy: readonly string[]
   kitReminder: string | undefined
 }
@@ -75,26 +73,22 @@ interface OverviewPageData {
 export function addOverviewPage(server: FastifyInstance, context: WebContext): void {
   const { state, config } = context
   const addCauses = createCauseLookup(context)
-  const locations = Object.entries(config.repositories).map(
-    ([name, settings]) => [name, formatRepositoryLocation(settings)] as const,
-  )
+  const locations = Object.values(config.repositories).map(formatRepositoryLocation)
   const reminders = createKeyedCache<string | undefined>()
   const kitIntervalMs = Object.values(config.repositories).every(getLocalPath) ? 1 : KIT_CHECK_INTERVAL_MS
   server.get('/', async ({ query, person }, reply) => {
     const filter = parseQuery(filterSchema, query)
     const overview = await state.read()
     const sources = sortByHealth(overview.sources).filter((source) => matchesFilter(source, filter))
-    const cards = sources.length <= MAX_CARDS ? sources : sources.filter(hasOwnProblem).slice(0, MAX_CARDS)
-    const rows = sources.filter((source) => !cards.includes(source))
     const [explained, withoutRemoteCopy] = await Promise.all([
-      addCauses(cards, overview),
+      addCauses(sources.filter(hasOwnProblem).slice(0, MAX_EXPLAINED), overview),
       findSourcesWithoutRemoteCopy(config),
     ])
     const period = String(Math.floor(Date.now() / kitIntervalMs))
     const kitReminder = await reminders('kit', period, () =>
       findKitReminder(config, context.services, overview.unreachable),
     )
-    const data = { overview, filter, cards: explained, rows, locations, withoutRemoteCopy, kitReminder }
+    const data = { overview, filter, sources, explained, locations, withoutRemoteCopy, kitReminder }
     return sendHtml(reply, overviewPage(data, { person, once: overview.at }))
   })
 }
@@ -103,7 +97,9 @@ const hasOwnProblem = ({ reasons }: SourceOverview): boolean => reasons.some(({ 
 
 const matchesFilter = ({ source, driver, repositories = [], health }: SourceOverview, filter: SourceFilter): boolean =>
   health === (filter.health ?? health) &&
-  [source, driver, ...repositories].some((name) => name.includes(filter.q?.toLowerCase() ?? ''))
+  [source, driver, describeDriver(driver), ...repositories].some((name) =>
+    name.toLowerCase().includes(filter.q?.toLowerCase() ?? ''),
+  )
 
 /** Renders the start page. It must work without JavaScript and stay small with 100 sources. */
 function overviewPage(data: OverviewPageData, context: FormContext): string {
@@ -120,7 +116,7 @@ function overviewPage(data: OverviewPageData, context: FormContext): string {
 !${health === 'recoverable' ? '' : steps}!${localBackupAdvisory(data.withoutRemoteCopy)}!${kitAdvisory(data.kitReminder)}!${sandboxAdvisory(overview.queues)}
 !${renderSources(data, newSources, context)}!${retiredSourcesLine(overview.retiredSources)}!${health === 'recoverable' ? steps : ''}
 !${groups.length === 0 ? '' : html`<h2>Failover groups</h2>!${groups.map(groupCard)}`}
-!${siteLossPanel([...data.cards, ...data.rows])}!${drillStandingPanel(overview.drills, Date.parse(at), context)}!${renderRuns(overview)}`
+!${siteLossPanel(data.sources)}!${drillStandingPanel(overview.drills, Date.parse(at), context)}!${renderRuns(overview)}`
   return renderPage({ section: 'sources', title, at, person: context.person, events: getEventsUrl(overview) }, main)
 }
 
@@ -145,9 +141,7 @@ function selectHeadline(
 
 function renderLocations(locations: OverviewPageData['locations']): string {
   if (locations.length === 0) return ''
-  const shown = locations
-    .slice(0, MAX_LOCATIONS)
-    .map(([name, location]) => html`<a href="/repositories">${name}</a> (${location})`)
+  const shown = locations.slice(0, MAX_LOCATIONS).map((location) => html`<a href="/repositories">${location}</a>`)
   if (locations.length > MAX_LOCATIONS) shown.push(`${locations.length - MAX_LOCATIONS} more`)
   return html`<p>Backups are stored in !${formatList(shown)}.</p>`
 }
@@ -157,24 +151,24 @@ function renderWaitingRun({ run, text }: WaitingRun): string {
   return notice('warn', `${runName(run)} is waiting for an operator`, body)
 }
 
+/** The figures in the table of sources. The page of a source has the others. */
+const FIGURES = ['Can go back to', 'Would lose at most', 'Restore takes', 'Verified up to']
+
 function renderSources(
-  { overview, filter, cards, rows }: OverviewPageData,
+  { overview, filter, sources, explained }: OverviewPageData,
   newSources: NewSources,
   context: FormContext,
 ): string {
   if (overview.sources.length === 0) return ''
-  const now = Date.parse(overview.at)
   const isFiltered = (filter.q ?? filter.health) !== undefined
-  const renderCard = (source: SourceOverview) =>
-    newSources.has(source.source)
-      ? newSourceCard(source, newSources.get(source.source), context)
-      : sourceCard(source, now, context)
-  const legend = html`<div class="legend quiet"><span>The loss counts from the backup that a restore takes, or the WAL after it.</span>
+  const problems = explained.map((source) => renderProblems(source, newSources, context))
+  const rows = sources.map((source) => renderRow(source, newSources, Date.parse(overview.at)))
+  const table = renderTable('Sources', ['Source', 'State', ...FIGURES, 'Last 90 days'], rows)
+  const legend = html`<div class="legend quiet"><span>As of !${renderTime(overview.at, 'seconds')}. Restore times are from the last test restore.</span>
 <span>Last 90 days:</span>!${dayLegend()}</div>`
-  return html`!${isFiltered || overview.sources.length > MAX_CARDS ? renderFilter(overview.sources, filter, isFiltered) : ''}
-!${cards.map(renderCard)}!${rows.length === 0 ? '' : sourceTable(rows, newSources, now)}
-!${cards.length + rows.length === 0 ? panel(undefined, emptyState('No source matches the filter')) : ''}
-!${[...cards, ...rows].some(({ source }) => !newSources.has(source)) ? legend : ''}`
+  return html`!${problems}!${isFiltered || overview.sources.length > MAX_EXPLAINED ? renderFilter(overview.sources, filter, isFiltered) : ''}
+!${rows.length === 0 ? panel(undefined, emptyState('No source matches the filter')) : html`<section class="panel sources">!${table}</section>`}
+!${sources.some(({ source }) => !newSources.has(source)) ? legend : ''}`
 }
 
 function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, isFiltered: boolean): string {
@@ -185,7 +179,7 @@ function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, 
   const search = inputField('q', 'Search', {
     type: 'search',
     value: filter.q,
-    placeholder: 'Name, driver or repository',
+    placeholder: 'Name, type or repository',
   })
   return filterForm(
     '/',
@@ -194,47 +188,37 @@ function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, 
   )
 }
 
-function sourceCard(source: SourceOverview, now: number, context: FormContext): string {
-  const { source: name, driver, health, reasons, days, points } = source
-  const own = reasons.filter(({ isAboutSource }) => isAboutSource)
-  const facts = source.isUnknown ? '' : figureList(listSourceFigures(source, now)) + dayStrip(days)
-  const subtitle = source.isUnknown ? driver : `${driver}, ${plural(points, 'recovery point')}`
-  const header = { title: sourceLink(name), subtitle, status: healthBadge(health) }
-  return card(getHealthTone(health), header, [...renderReasons(own, context), facts])
-}
-
-function newSourceCard(
-  { source, driver, reasons }: SourceOverview,
-  run: RunListing | undefined,
+/** Renders the problems that concern only this source, or the progress of its first backup. */
+function renderProblems(
+  { source, health, reasons }: SourceOverview,
+  newSources: NewSources,
   context: FormContext,
 ): string {
+  const name = html`<b>!${sourceLink(source)}:</b> `
+  const firstRun = newSources.get(source)
+  if (firstRun) {
+    const progress = linkButton('Show progress', runPagePath(firstRun.workflowId))
+    const body = html`<div class="reason"><div>!${name}The first backup is being taken and verified.</div>!${progress}</div>`
+    return notice('info', undefined, body)
+  }
   const own = reasons.filter(({ isAboutSource }) => isAboutSource)
-  const body = run
-    ? html`<div class="reason"><div>The first backup is being taken and verified.</div>!${linkButton('Show progress', runPagePath(run.workflowId))}</div>`
-    : renderReasons(own, context)
-  return card(
-    run ? 'info' : 'neutral',
-    { title: sourceLink(source), subtitle: driver, status: newSourceBadge(run) },
-    body,
+  return notice(
+    newSources.has(source) ? 'neutral' : getHealthTone(health),
+    undefined,
+    renderReasons(own, context, name),
   )
 }
 
-function sourceTable(sources: readonly SourceOverview[], newSources: NewSources, now: number): string {
-  const hasUnverified = sources.some(({ newest, verified }) => newest !== verified?.id)
-  const terms = [...(hasUnverified ? ['Newest backup'] : []), 'Verified up to', 'Size', 'Next backup']
-  const rows = sources.map((source) => {
-    const { source: name, health, days } = source
-    const figures = new Map(listSourceFigures(source, now))
-    if (source.newestAt) figures.set('Newest backup', renderTime(source.newestAt))
-    const state = newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health)
-    return [
-      sourceLink(name),
-      state,
-      ...terms.map((term) => figures.get(term) ?? ''),
-      source.isUnknown ? '' : dayStrip(days),
-    ]
-  })
-  return html`<section class="panel compact">!${renderTable('Sources', ['Source', 'State', ...terms, 'Last 90 days'], rows)}</section>`
+function renderRow(source: SourceOverview, newSources: NewSources, now: number): string[] {
+  const { source: name, driver, days, isUnknown } = source
+  const isNew = newSources.has(name)
+  const figures = new Map(isNew ? [] : listSourceFigures(source, now))
+  return [
+    html`!${sourceLink(name)}<small class="quiet">${name === CONFIG_SOURCE ? "Holdfast's settings" : describeDriver(driver)}</small>`,
+    isNew ? newSourceBadge(newSources.get(name)) : sourceBadge(source),
+    ...FIGURES.map((term) => figures.get(term) ?? ''),
+    isUnknown || isNew ? '' : dayStrip(days),
+  ]
 }
 
 function renderRuns({ runs, failures, temporal, at }: Overview): string {

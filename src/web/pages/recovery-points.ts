@@ -13,7 +13,7 @@ import { canDownload } from '../download.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import { sourcePagePath } from '../../contract/urls.ts'
 import { toLocalDay } from './calendar.ts'
-import { actionBar, badge, emptyState, linkButton, panel, renderTable, renderTime } from './components.ts'
+import { actionBar, actionMenu, badge, emptyState, linkButton, panel, renderTable, renderTime } from './components.ts'
 import { type FormContext, formDialog, inputField, startForm } from './forms.ts'
 import { pageNumber, paginate, withQuery } from './lists.ts'
 import { FORK_LABELS } from '../../core/points/forked-history.ts'
@@ -61,17 +61,13 @@ export function pointsPanel(
   const { page, day } = query
   const points = day === undefined ? all : all.filter(({ createdAt }) => toLocalDay(createdAt) === day)
   const { items, pager } = paginate(points, page, PAGE_SIZE, (page) => pointsUrl(source.source, { day, page }))
-  const rows = addFreedBytes(config, byRepository, items).map((point) => renderRow(point, source, context))
-  const headings = [
-    'Recovery point',
-    'Kind',
-    'Size',
-    'Deletion frees',
-    'Verification',
-    'Left out',
-    'Stored in',
-    'Actions',
-  ]
+  const shown = addFreedBytes(config, byRepository, items)
+  const columns = COLUMNS.filter(({ isUseful }) => !isUseful || shown.some((point) => isUseful(point, source)))
+  const rows = shown.map((point) => [
+    ...columns.map(({ render }) => render(point, source)),
+    renderActions(point, source, context),
+  ])
+  const headings = [...columns.map(({ heading }) => heading), 'Actions']
   const body =
     rows.length === 0
       ? emptyState(
@@ -84,20 +80,43 @@ export function pointsPanel(
   return html`<div id="points">!${panel(date ? `Recovery points of ${date}` : 'Recovery points', body, showAll)}</div>`
 }
 
-function renderRow(point: PointWithCost, source: SourceOverview, context: FormContext): string[] {
-  const { id, createdAt, held, sizeBytes, storedBytes, storageClasses = [] } = point
-  const repositories = point.repositories ?? source.repositories?.slice(0, 1) ?? []
-  return [
-    html`<b>!${renderTime(createdAt)}</b> !${held ? badge('info', 'On hold') : ''}<small class="quiet">${id}</small>`,
-    renderKind(point),
-    html`${formatBytes(sizeBytes)} <small class="quiet">${formatBytes(storedBytes)} stored</small>`,
-    formatFreedBytes(point),
-    verificationBadge(point),
-    renderOmissions(point),
-    html`${repositories.join(', ')} !${storageClasses.length > 0 ? html`<small class="quiet">${storageClasses.join(', ')}</small>` : ''}`,
-    renderActions(point, source, context),
-  ]
+interface Column {
+  heading: string
+  render(point: PointWithCost, source: SourceOverview): string
+  /** The column is shown only if this is true for one of the recovery points. */
+  isUseful?(point: PointWithCost, source: SourceOverview): unknown
 }
+
+const COLUMNS: Column[] = [
+  {
+    heading: 'Recovery point',
+    render: ({ id, createdAt, held }) =>
+      html`<b>!${renderTime(createdAt)}</b> !${held ? badge('info', 'On hold') : ''}<small class="quiet">${id}</small>`,
+  },
+  { heading: 'Kind', render: renderKind },
+  {
+    heading: 'Size',
+    render: ({ sizeBytes, storedBytes }) =>
+      html`${formatBytes(sizeBytes)} <small class="quiet">${formatBytes(storedBytes)} stored</small>`,
+  },
+  {
+    heading: 'Space freed if deleted',
+    render: formatFreedBytes,
+    isUseful: (point) => formatFreedBytes(point) !== formatBytes(point.storedBytes),
+  },
+  { heading: 'Verification', render: verificationBadge },
+  {
+    heading: 'Left out',
+    render: renderOmissions,
+    isUseful: ({ kind, omitted, unavailable }) => omitted || unavailable || kind === 'imported',
+  },
+  {
+    heading: 'Repository',
+    render: ({ repositories, storageClasses = [] }, source) =>
+      html`${(repositories ?? source.repositories?.slice(0, 1) ?? []).join(', ')} !${storageClasses.length > 0 ? html`<small class="quiet">${storageClasses.join(', ')}</small>` : ''}`,
+    isUseful: ({ storageClasses }, { repositories = [] }) => repositories.length > 1 || storageClasses?.length,
+  },
+]
 
 /**
  * Renders the kind of a recovery point, and its base. A safety backup stands out, because it holds the data that a
@@ -105,7 +124,7 @@ function renderRow(point: PointWithCost, source: SourceOverview, context: FormCo
  */
 export function renderKind({ kind, parents, fork, dataTime }: LocatedPoint): string {
   if (kind === 'recovered' && dataTime)
-    return html`${KIND_LABELS[kind]} <small class="quiet">as of !${renderTime(dataTime)}</small>`
+    return html`${KIND_LABELS[kind]} <small class="quiet">as of !${renderTime(dataTime, 'seconds')}</small>`
   if (kind === 'pre_restore')
     return html`!${badge('warn', KIND_LABELS[kind])} <small class="quiet">of replaced data</small>`
   if (fork) return html`${KIND_LABELS[kind]} !${badge('warn', FORK_LABELS[fork.state])}`
@@ -118,7 +137,7 @@ export function verificationBadge({ verified, verification, applied }: LocatedPo
   if (verified) return badge('good', 'Verified')
   if (verification?.ok === false) return badge('bad', 'Failed')
   if (applied?.isVerified) return badge('good', 'Applied to the standby')
-  return badge('neutral', verification ? 'Checked, not restored' : 'Not verified')
+  return badge('neutral', verification ? 'Files intact, no test restore' : 'Not verified')
 }
 
 function renderOmissions({ kind, omitted, unavailable }: LocatedPoint): string {
@@ -135,11 +154,13 @@ function renderActions(point: LocatedPoint, overview: SourceOverview, context: F
     hasRole(context.person, roleToStart('restore'))
       ? linkButton('Restore', withQuery(`${path}/restore`, { point: id }))
       : '',
-    startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: id }),
-    renderHoldDialog(point, overview, context),
-    canDownload(context.person, point)
-      ? linkButton('Download', `${path}/points/${encodeURIComponent(id)}/download`)
-      : '',
+    actionMenu(`more-${id}`, [
+      startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: id }),
+      renderHoldDialog(point, overview, context),
+      canDownload(context.person, point)
+        ? linkButton('Download', `${path}/points/${encodeURIComponent(id)}/download`)
+        : '',
+    ]),
   ])
 }
 

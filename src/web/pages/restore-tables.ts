@@ -119,15 +119,15 @@ export function renderTablePicker(choices: TableChoices, isPointInTime: boolean)
     return html`<p class="quiet">The tables of this recovery point are not known.</p>!${typed}!${repairFields}`
   const rows = tables.map(
     ({ name, rows, isMissing, marks }) =>
-      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"!${unquoteKeywords(name) === selected ? ' checked' : ''}><span>${name} !${isMissing ? badge('bad', 'Missing') : ''} !${renderMarkBadges(marks)}</span><span class="quiet">${formatRowCount(rows)}</span></label>`,
+      html`<label class="choice"><input type="checkbox" name="tables[]" value="${name}"!${unquoteKeywords(name) === selected ? ' checked' : ''}><span>${name} !${isMissing ? badge('bad', 'Missing') : ''} !${renderMarkBadges(marks)}</span><span class="quiet">${formatRowCount(rows)} in the backup</span></label>`,
   )
   const hints = [
     isCompared
       ? 'Tables that the live database lacks are marked as missing. '
       : 'The live database did not answer, so missing tables are not marked. ',
     isPointInTime
-      ? 'This list is from the latest backup.'
-      : 'If a table is not listed, choose an older recovery point.',
+      ? 'The tables and their rows are those of the latest backup, not of the live database.'
+      : 'The rows are those of this backup, not of the live database. If a table is not listed, choose an older recovery point.',
   ]
   const skipLabel =
     'Do not restore the tables that refer to these. This is faster, but rows that were lost by cascade are not found.'

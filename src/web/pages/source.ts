@@ -29,14 +29,15 @@ import { dayCalendar, dayStrip, toLocalDay } from './calendar.ts'
 import {
   badge,
   commandSnippet,
+  describeDriver,
   emptyState,
   figureList,
   getHealthTone,
-  healthBadge,
   linkButton,
   notice,
   pageHeading,
   panel,
+  sourceBadge,
 } from './components.ts'
 import { drillDialog } from './drill-standing.ts'
 import { findNewSources, newSourceBadge } from './first-steps.ts'
@@ -144,10 +145,10 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
   const heading = pageHeading(name, {
     parent: ['Sources', '/'],
     status: [
-      newSources.has(name) ? newSourceBadge(newSources.get(name)) : healthBadge(health),
+      newSources.has(name) ? newSourceBadge(newSources.get(name)) : sourceBadge(source),
       changedTables === 0 ? '' : badge('warn', `Unusual changes in ${plural(changedTables, 'table')}`),
     ],
-    description: html`${driver}${problem ? '' : `, ${plural(points.length, 'recovery point')}`}`,
+    description: html`${describeDriver(driver)}${problem ? '' : `, ${plural(points.length, 'recovery point')}`}`,
     actions: renderActions(source, context),
   })
   const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
@@ -156,7 +157,7 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
   const unreadable =
     problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
-!${hasTables ? tableChangesPanel(name, marks, hasWal) : ''}!${walSourceAdvice ? notice('info', undefined, html`<p>${describeUnlinked([name])}: ${walSourceAdvice}.</p>`) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
+!${hasTables ? tableChangesPanel(name, marks, { hasWal, newestAt: source.newestAt }) : ''}!${walSourceAdvice ? notice('info', undefined, html`<p>${describeUnlinked([name])}: ${walSourceAdvice}.</p>`) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
 !${panel(undefined, [figureList(listSourceFigures(source, now)), renderHistory(source), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
@@ -192,7 +193,7 @@ function renderHistory({ history, points }: SourceOverview): string {
 function renderLocations({ source, repositories = [] }: SourceOverview, config: Config): string {
   const [primary, ...replicas] = repositories.map((name) => {
     const settings = config.repositories[name]
-    return html`<a href="/repositories">${name}</a>${settings && ` (${formatRepositoryLocation(settings)})`}`
+    return html`!${settings && html`${formatRepositoryLocation(settings)} (`}repository <a href="/repositories">${name}</a>${settings && ')'}`
   })
   const replication = replicas.length > 0 ? `Replicated to ${replicas.join(', ')}.` : 'Not replicated.'
   const stored = usesPgbackrest(config.sources[source])

@@ -54,7 +54,11 @@ function describeMark(mark: TableMark): string {
 }
 
 /** Renders the first panel of a source's page. */
-export function tableChangesPanel(source: string, marks: readonly TableMark[], hasWal: boolean): string {
+export function tableChangesPanel(
+  source: string,
+  marks: readonly TableMark[],
+  { hasWal, newestAt }: { hasWal: boolean; newestAt?: string },
+): string {
   const rows = marks.map((mark) => [
     html`<a href="${tableHistoryUrl(source, mark.table)}"><b>${mark.table}</b></a>`,
     html`<a href="${repairUrl(source, mark, hasWal)}">!${badge('warn', describeMark(mark))}</a>`,
@@ -64,7 +68,7 @@ export function tableChangesPanel(source: string, marks: readonly TableMark[], h
   ])
   const body =
     rows.length === 0
-      ? html`<p class="quiet">No table is marked for lost rows or unusual updates.</p>`
+      ? html`<p class="quiet">The backups!${newestAt && html` up to !${renderTime(newestAt)}`} show no lost rows or unusual updates. Later changes are not checked yet.</p>`
       : renderTable('Changed tables', ['Table', 'Change', 'First seen', 'Earlier backup', 'Actions'], rows)
   return panel('Changes in tables', body, linkButton('History of all tables', tableHistoryUrl(source)))
 }

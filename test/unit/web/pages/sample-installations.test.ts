@@ -9,8 +9,9 @@ import type { Role } from '../../../../src/contract/queues-and-roles.ts'
 import { computeRepositoryUsage } from '../../../../src/core/retention/quota.ts'
 import { parseCalendar } from '../../../../src/core/time/schedule-calendar.ts'
 import { describeCalendar } from '../../../../src/web/pages/policies.ts'
+import { AT, well } from '../../../support/notifications.ts'
 
-const { typical, large, empty, unused, starting } = SAMPLE_INSTALLATIONS
+const { small, typical, large, empty, unused, starting } = SAMPLE_INSTALLATIONS
 
 async function open(installation: SampleInstallation, role: Role = 'admin') {
   const page = await serveInstallation(installation)
@@ -20,17 +21,35 @@ async function open(installation: SampleInstallation, role: Role = 'admin') {
     (await page.server.inject({ url, headers })).body.replaceAll('&#61;', '=').replaceAll('&#38;', '&')
 }
 const findAll = (body: string, pattern: RegExp) => [...body.matchAll(pattern)].map(([, found]) => found)
-const listSources = (body: string) => findAll(body, /href="\/sources\/([\w-]+)"/g)
+const listSources = (body: string) => findAll(body, /"Source"><a href="\/sources\/([\w-]+)"/g)
 const listPoints = (body: string) => findAll(body, /<small class="quiet">(\d{8}_\w+)</g)
 
 describe('the start page', () => {
-  it('shows problems first and with their causes, and has a row for each other source', async () => {
+  it('shows problems first and with their causes, and has a row for each source', async () => {
     const body = await (await open(large))('/')
     expect(listSources(body).slice(0, 4)).toEqual(['billing-ca', 'payments-br', 'inventory-au', 'accounts-ap'])
     expect(listSources(body)).toHaveLength(100)
-    expect(findAll(body, /<h2><a href="(\/sources)/g)).toHaveLength(3)
+    expect(findAll(body, /"reason"><div><b><a href="(\/sources)/g)).toHaveLength(3)
     expect(body).toContain('the connection was refused')
     expect(body).toContain('rows of public.invoices: expected 18204, found 18190')
+  })
+
+  it("lists the user's data first, in a user's words, and hides what is not configured", async () => {
+    const body = await (await open(small))('/')
+    expect(listSources(body)).toEqual(['shop', 'holdfast-config'])
+    expect(body).toMatch(/data-label="Can go back to"><time datetime="2026-03-08T03:30/)
+    expect(body).not.toMatch(/postgres-logical|\bhot\b|Failover groups/)
+    expect(await (await open(typical))('/runs')).toContain('Failover groups')
+  })
+
+  it('shows an accepted drop last, and neither as healthy nor with a loss', async () => {
+    const dropped = { database: 'blog', at: AT, isAccepted: true }
+    const sources = [{ ...well, source: 'blog', lossSeconds: 86_400, dropped }, well]
+    const page = await openSamplePage(() => ({ sources }))
+    onTestFinished(() => page.close())
+    const { body } = await page.server.inject({ url: '/', headers: { host: 'localhost' } })
+    expect(listSources(body)).toEqual(['orders', 'blog'])
+    expect(body).toMatch(/badge neutral">Dropped<.*"Would lose at most">–/)
   })
 
   it('filters by name and state, and refuses an unknown state', async () => {
@@ -68,14 +87,14 @@ describe('the start page', () => {
     const runs = starting.runs.filter(({ endedAt }) => endedAt).map((run) => ({ ...run, outcome }))
     const body = await (await open({ ...unused, runs }))('/')
     expect(body).toContain('<h1 class="ill">')
-    expect(body).toMatch(/card bad"><header><h2><a href="\/sources\/blog"/)
+    expect(body).toMatch(/notice bad"><div class="reason"><div><b><a href="\/sources\/blog"/)
   })
 
   it('warns about backups on the machine of the data, and stays green', async () => {
     const points = ['blog', 'crm', 'shop'].flatMap((source) => starting.points.map((point) => ({ ...point, source })))
     const body = await (await open({ ...unused, points }))('/')
     expect(body).toContain('<h1 class="well">')
-    expect(body).toContain('main</a> (/var/tmp)')
+    expect(body).toContain('>/var/tmp</a>')
     expect(body).toContain('The backups of blog, crm and shop are on the same machine as the data.')
     expect(await (await open(typical))('/')).not.toContain('same machine')
   })
@@ -105,8 +124,8 @@ describe('the page of a source', () => {
 
   it.each([
     ['viewer', []],
-    ['operator', ['Restore', 'Verify']],
-    ['admin', ['Restore', 'Verify', 'Release', 'Download']],
+    ['operator', ['Restore', 'More', 'Verify']],
+    ['admin', ['Restore', 'More', 'Verify', 'Release', 'Download']],
   ] as const)('offers the role %s only the actions that it may use', async (role, actions) => {
     const [row = ''] = findAll(
       await (await open(typical, role))('/sources/orders'),
