@@ -6,7 +6,7 @@ import {
   runSourceChecks,
 } from '../../src/config/server-destination.ts'
 import { errors } from '../../src/core/errors.ts'
-import { dropDatabase } from '../../src/drivers/postgres-logical/database-swap.ts'
+import { dropDatabase } from '../../src/postgres/restore/database-swap.ts'
 import { withDatabase } from '../../src/postgres/connection/conninfo.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'

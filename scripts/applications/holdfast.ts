@@ -10,12 +10,12 @@ import { EXIT } from '../../src/core/errors.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
 import type { Command } from '../../src/util/process/command.ts'
 import { run, type RunResult, startDaemon } from '../../src/util/process/run.ts'
-import { createKeys } from '../bench/installation.ts'
 import type { Cleanup } from '../quickstart/stack.ts'
 import { freePort } from '../toolbox/ports.ts'
 import type { Cluster } from '../toolbox/postgres.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 import { DATABASE } from './application.ts'
+import { createKeys } from '../installation.ts'
 
 const PROGRAM = join(import.meta.dirname, '../holdfast')
 const SOURCE = 'application'

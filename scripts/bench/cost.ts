@@ -8,18 +8,13 @@ import { setTimeout as delay } from 'node:timers/promises'
 import { run } from '../../src/util/process/run.ts'
 import { createCluster } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
-import {
-  createKeys,
-  type Installation,
-  type InstalledPackage,
-  installPackage,
-  startInstallation,
-} from './installation.ts'
+import { type Installation, type InstalledPackage, installPackage, startInstallation } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { listProcessTree, readResidentMb } from './processes.ts'
 import { measureInRounds } from './rounds.ts'
 import { buildComparisonRow, median, round } from './rows.ts'
 import { benchS3Requests } from './s3-requests.ts'
+import { createKeys } from '../installation.ts'
 
 /** These commands are short, so they are measured more often than other benchmarks. */
 const SAMPLES_PER_ROUND = 3

@@ -9,10 +9,11 @@ import { ensureToolbox } from '../toolbox/ensure.ts'
 import { createPostgresDir } from '../toolbox/postgres.ts'
 import { BENCH_PROGRAMS } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
-import { createKeys, installPackage, type RunningHoldfast, startHoldfastUp } from './installation.ts'
+import { installPackage, type RunningHoldfast, startHoldfastUp } from './installation.ts'
 import { configureSources, listFileSizes, openRestic } from './restic.ts'
 import { createDumpWorkload, createFolderWorkload, type Workload } from './restic-workloads.ts'
 import { buildBytesRow, buildComparisonRow, round } from './rows.ts'
+import { createKeys } from '../installation.ts'
 
 export const DAY_PARTS = ['day', 'day-dump', 'day-folder'] as const
 

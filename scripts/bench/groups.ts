@@ -9,14 +9,12 @@ import { benchPhysicalBackup } from './physical.ts'
 import { benchReaders } from './readers.ts'
 import { benchRestic, RESTIC_PARTS } from './restic.ts'
 import { benchLogicalRestore, benchPhysicalRestore } from './restores.ts'
-import { benchRocksdb } from './rocksdb.ts'
 import { benchScale } from './scale.ts'
 import { benchServerRestore } from './server-restore.ts'
 import { startSource } from './source.ts'
 import { benchSpeed, SPEED_PARTS } from './speed.ts'
 import { startBenchStack } from './stack.ts'
 import { benchStatus } from './status.ts'
-import { benchTables } from './tables.ts'
 import { benchTenants } from './tenants.ts'
 import { benchWarmStandby } from './warm-standby.ts'
 import { benchRepair, REPAIR_PARTS } from './repair.ts'
@@ -43,8 +41,7 @@ export const GROUPS: readonly BenchGroup[] = [
       if (physical) await benchPhysicalBackup(bench, source)
       if (physical || verify)
         await benchPhysicalRestore(bench, source, { restore: physical ?? false, verify: verify ?? false })
-      if (selected.includes('load'))
-        await benchLogicalRestore(bench, source, { shape: 'four equal tables', verify: true })
+      if (selected.includes('load')) await benchLogicalRestore(bench, source)
     },
   },
   { parts: ['server'], run: async (bench) => benchServerRestore(bench, await startSource(bench)) },
@@ -58,17 +55,10 @@ export const GROUPS: readonly BenchGroup[] = [
   { parts: ['wal'], run: benchWal },
   { parts: ['year'], run: benchYear },
   { parts: ['growth'], run: benchGrowth },
-  { parts: ['tables'], run: benchTables },
-  {
-    parts: ['large'],
-    run: async (bench) =>
-      benchLogicalRestore(bench, await startSource(bench, 1), { shape: 'one large table', verify: false }),
-  },
   { parts: MEMORY_PARTS, run: benchMemory },
   { parts: ['status'], run: benchStatus },
   { parts: ['cost'], run: benchCost },
   { parts: ['scale'], run: benchScale },
-  { parts: ['rocksdb'], run: benchRocksdb },
   { parts: ['events'], run: async (bench) => benchEvents(bench, await startBenchStack(bench)) },
 ]
 

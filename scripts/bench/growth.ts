@@ -3,11 +3,12 @@ import { join } from 'node:path'
 import { isDeepStrictEqual } from 'node:util'
 import { createPostgresDir } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
-import { createKeys, installPackage, startHoldfastUp } from './installation.ts'
+import { installPackage, startHoldfastUp } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { measureProcess, type ProcessUsage } from './processes.ts'
 import { createDumpWorkload } from './restic-workloads.ts'
 import { buildComparisonRow, round } from './rows.ts'
+import { createKeys } from '../installation.ts'
 
 const SIZE_FACTOR = 20
 /** How far the time for each byte, and the memory, may grow with the size. */

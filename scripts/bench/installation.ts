@@ -5,12 +5,10 @@ import { stringify } from 'yaml'
 import { type Command, describeCommand } from '../../src/util/process/command.ts'
 import { type Daemon, run, startDaemon } from '../../src/util/process/run.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { createSigner, generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { installHoldfast } from '../package/install.ts'
 import { freePort } from '../toolbox/ports.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
 import type { Bench } from './bench.ts'
-import { createAgeIdentity } from './source.ts'
 
 /** The resources that the installations of one benchmark run share. */
 export interface InstalledPackage {
@@ -157,20 +155,4 @@ export async function installPackage({ dir, say, signal, command }: Bench): Prom
   if (command) return command
   say('building the release archive, and unpacking it')
   return installHoldfast(join(dir, 'prefix'), { signal })
-}
-
-/**
- * Generates an age identity and a signing key in `dir`. `keys` has the sections `encryption` and `signing` of the
- * configuration.
- */
-export async function createKeys(dir: string) {
-  const { identityFile, recipient } = await createAgeIdentity(dir)
-  const signing = { keyId: 'bench', ...generateSigningKey() }
-  const privateKeyFile = join(dir, 'signing.pem')
-  await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
-  const keys: InstalledPackage['keys'] = {
-    encryption: { recipients: [recipient], identityFile },
-    signing: { keyId: signing.keyId, privateKeyFile, publicKeys: { [signing.keyId]: signing.publicKey } },
-  }
-  return { keys, signer: createSigner(signing) }
 }

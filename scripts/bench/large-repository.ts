@@ -3,19 +3,13 @@
  */
 import { mkdir, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { stringify } from 'yaml'
-import {
-  blake3Hex,
-  canonicalBytes,
-  createSigner,
-  generateSigningKey,
-  type Signer,
-} from '../../src/repository/catalog/signing.ts'
+import { blake3Hex, canonicalBytes, type Signer } from '../../src/repository/catalog/signing.ts'
 import { dataPrefix, manifestKey, verificationsPrefix, timestampedKey } from '../../src/repository/catalog/layout.ts'
 import { formatPointId } from '../../src/core/points/ids.ts'
 import type { Artifact, Manifest } from '../../src/core/records/schemas.ts'
 import { initFolderRepository } from '../toolbox/repositories.ts'
 import type { VerificationRecord } from '../../src/core/records/verification-record.ts'
+import { createKeys, writeInstallation } from '../installation.ts'
 
 const SOURCES = 100
 const POINTS = 200
@@ -53,15 +47,11 @@ export async function writeRecoveryPoints(repository: string, signer: Signer): P
 
 /** Creates a large folder repository, and returns the path of its configuration file. */
 export async function createLargeRepository(dir: string): Promise<string> {
-  const signing = { keyId: 'bench', ...generateSigningKey() }
-  const repository = join(dir, 'repository')
-  const sources = await writeRecoveryPoints(repository, createSigner(signing))
-  const privateKeyFile = join(dir, 'signing.pem')
-  await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
+  const { keys, signer } = await createKeys(dir)
+  const path = join(dir, 'repository')
+  const sources = await writeRecoveryPoints(path, signer)
   const config = {
-    repositories: { hot: await initFolderRepository(repository) },
-    encryption: { recipients: [RECIPIENT] },
-    signing: { keyId: signing.keyId, privateKeyFile, publicKeys: { [signing.keyId]: signing.publicKey } },
+    repositories: { hot: await initFolderRepository(path) },
     sources: Object.fromEntries(
       sources.map((source) => [
         source,
@@ -69,9 +59,7 @@ export async function createLargeRepository(dir: string): Promise<string> {
       ]),
     ),
   }
-  const file = join(dir, 'holdfast.yaml')
-  await writeFile(file, stringify(config))
-  return file
+  return writeInstallation(dir, config, keys)
 }
 
 function buildManifest(source: string, at: Date): Manifest {

@@ -9,7 +9,7 @@ import { createPostgresDir } from '../toolbox/postgres.ts'
 import { startS3 } from '../toolbox/s3.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
-import { type ConfiguredHoldfast, configureHoldfast, createKeys, installPackage } from './installation.ts'
+import { type ConfiguredHoldfast, configureHoldfast, installPackage } from './installation.ts'
 import {
   createDatabaseWorkload,
   createFilesWorkload,
@@ -18,6 +18,7 @@ import {
 } from './memory-workloads.ts'
 import { BUCKET } from './names.ts'
 import { measureProcess } from './processes.ts'
+import { createKeys } from '../installation.ts'
 
 const WORKLOADS = {
   memory: createStreamWorkload,

@@ -5,11 +5,12 @@ import { until } from '../../src/util/concurrency/wait.ts'
 import { type Cluster, createCluster } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { fillOrderTables } from './fill.ts'
-import { createKeys, type InstalledPackage, installPackage, startHoldfastUp } from './installation.ts'
+import { type InstalledPackage, installPackage, startHoldfastUp } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { readResidentMb } from './processes.ts'
 import { measureInRounds, type Variant } from './rounds.ts'
 import { buildComparisonRow, median, round } from './rows.ts'
+import { createKeys } from '../installation.ts'
 
 export const REPAIR_PARTS = ['repair', 'repair-memory']
 const TABLE = 'public.orders_1'

@@ -1,9 +1,7 @@
-/** The databases and the folder that Holdfast and restic back up, and the changes that are made to them. */
-import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { type Cluster, createCluster, type PostgresVersion } from '../toolbox/postgres.ts'
 import { type Bench, raceWithAbort } from './bench.ts'
-import { addFiles, fillFolder, rewriteFiles } from './folder.ts'
+import { fillFolder, rewriteFiles } from './folder.ts'
 import { DATABASE } from './names.ts'
 
 /** One row of the comparison. The goals are the highest acceptable ratios of Holdfast to restic. */
@@ -184,22 +182,12 @@ export async function createFolderWorkload({ dir, size, say, signal }: Bench): P
   const shape = { root: join(dir, 'files'), files, averageBytes: AVERAGE_FILE_BYTES }
   say(`writing ${files} files`)
   await fillFolder(shape, signal)
-  const added: string[] = []
-  const goals = { bytesGoal: 1, timeGoal: 1 }
   return {
     source: 'folder',
     data: { root: shape.root },
-    first: { name: `folder of ${files.toLocaleString('en-US')} files, first backup`, ...goals },
-    changes: [
-      {
-        name: 'the folder with 1 % new files',
-        ...goals,
-        apply: async () => added.push(...(await addFiles(shape, signal))),
-      },
-    ],
-    async reset() {
-      for (const path of added.splice(0)) await rm(path)
-    },
+    first: { name: `folder of ${files.toLocaleString('en-US')} files, first backup`, bytesGoal: 1, timeGoal: 1 },
+    changes: [],
+    reset: async () => {},
     // Over the day, 1 % of the files get new contents.
     advanceDay: (step, steps) =>
       rewriteFiles(shape, Math.round((files * step) / steps / 100) - Math.round((files * (step - 1)) / steps / 100)),

@@ -16,19 +16,15 @@ import { findProgram } from '../toolbox/find.ts'
 import { type Cluster, createPostgresDir } from '../toolbox/postgres.ts'
 import { BENCH_PROGRAMS, OPTIONAL } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
-import { createKeys, installPackage, type RunningHoldfast, startHoldfastUp } from './installation.ts'
+import { installPackage, type RunningHoldfast, startHoldfastUp } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { listProcessTree, readCpuSeconds } from './processes.ts'
 import { type CpuByProcess, reportComparison, type Sample, type SampleLog, type ToolName } from './restic-report.ts'
-import {
-  createDumpWorkload,
-  createEmbeddingsWorkload,
-  createFolderWorkload,
-  type Workload,
-} from './restic-workloads.ts'
+import { createDumpWorkload, createEmbeddingsWorkload, type Workload } from './restic-workloads.ts'
+import { createKeys } from '../installation.ts'
 
 /**
- * - `restic`: the dump and the folder against restic, and their restores.
+ * - `restic`: the dump against restic, and its restores.
  * - `pages`: the dump and the embeddings against restic.
  * - `pages-bytes`: the stored bytes of the dump and the embeddings, against `skipPages: false`.
  *
@@ -67,14 +63,7 @@ export async function benchRestic(bench: Bench, selected: readonly string[]): Pr
   const hasEmbeddings = isSelected('pages') || isSelected('pages-bytes')
   const pgvector = OPTIONAL.filter(({ name }) => hasEmbeddings && name === 'postgres-18-extensions')
   await ensureToolbox({ only: [...BENCH_PROGRAMS, ...pgvector], progress: say, signal })
-  // The files are written first, because a tool may read a file again if it was modified just before the previous
-  // backup.
-  const folders = isSelected('restic') ? [await createFolderWorkload(bench)] : []
-  const workloads = [
-    await createDumpWorkload(bench),
-    ...(hasEmbeddings ? [await createEmbeddingsWorkload(bench)] : []),
-    ...folders,
-  ]
+  const workloads = [await createDumpWorkload(bench), ...(hasEmbeddings ? [await createEmbeddingsWorkload(bench)] : [])]
   const repository = join(dir, 'repository')
   const command = await installPackage(bench)
   const common = { repository: 'hot', scratchDir: await createPostgresDir(join(dir, 'scratch'), 0o755) }

@@ -5,7 +5,7 @@ import { appendFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Source } from '../../src/drivers/source.ts'
-import { LOAD_SETTINGS } from '../../src/drivers/postgres-logical/restore.ts'
+import { LOAD_SETTINGS } from '../../src/postgres/restore/restore-dump.ts'
 import { run } from '../../src/util/process/run.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { freePort } from '../toolbox/ports.ts'
@@ -74,18 +74,14 @@ export async function benchPhysicalRestore(
   )
 }
 
-/** Benchmarks a logical restore. `shape` is a label for the report, such as "one large table". */
-export async function benchLogicalRestore(
-  bench: Bench,
-  source: BenchSource,
-  { shape, verify }: { shape: string; verify: boolean },
-): Promise<void> {
+/** Benchmarks a logical restore. */
+export async function benchLogicalRestore(bench: Bench, source: BenchSource): Promise<void> {
   bench.say('taking a logical backup to restore')
   const manifest = await source.take(source.logical)
   const pipe = await openBaselinePipe('put', { ...bench, s3: source.s3, bucket: BUCKET, key: BARE_DUMP })
   await pipe.run(baselineDumpScript(source), { RECIPIENT: source.recipient }).finally(() => pipe.end())
   const local = 'initdb, a server, pg_restore -j2 from a local file'
-  const selection = { restore: true, verify }
+  const selection = { restore: true, verify: true }
   const samples = await measureRestores(bench, source, {
     driver: source.logical,
     manifest,
@@ -96,17 +92,18 @@ export async function benchLogicalRestore(
   const limit = `${formatBusyCores(samples, 'restore', bench.cores)}; Holdfast also downloads, checks digests, restores roles and analyzes; downloading the baseline's file takes ${round(median(download), 1)} s more`
   const fromFile = bare.map((seconds, at) => seconds - (download[at] ?? 0))
   bench.add(
-    buildComparisonRow({ name: `logical restore, ${shape}`, against: local, limit }, restore, fromFile, { factor: 1 }),
+    buildComparisonRow({ name: 'logical restore, four equal tables', against: local, limit }, restore, fromFile, {
+      factor: 1,
+    }),
   )
   const full = 'content digests of all rows, the definitions, and amcheck of all tables and indexes'
-  if (verify)
-    addVerificationRows(
-      bench,
-      samples,
-      'logical',
-      `a minimal AWS SDK download script | age -d | zstd -d > file, ${local}`,
-      full,
-    )
+  addVerificationRows(
+    bench,
+    samples,
+    'logical',
+    `a minimal AWS SDK download script | age -d | zstd -d > file, ${local}`,
+    full,
+  )
 }
 
 const NO_BARRIER = 'depth full, no barrier'

@@ -9,23 +9,20 @@ import { createServer } from 'node:http'
 import type { AddressInfo } from 'node:net'
 import { join } from 'node:path'
 import { Client, type ScheduleClientInterceptor } from '@temporalio/client'
-import { stringify } from 'yaml'
 import { loadConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { openServices } from '../../workers/services.ts'
 import { createCleanup } from '../quickstart/stack.ts'
-import { initRepositories } from '../toolbox/repositories.ts'
 import { type Server, startServer } from '../toolbox/server.ts'
 import { startTemporal } from '../toolbox/temporal.ts'
 import type { Bench } from './bench.ts'
 import { startCountedBucket } from './s3-requests.ts'
-import { createAgeIdentity } from './source.ts'
+import { writeInstallation } from '../installation.ts'
 
 const HOLDFAST = join(import.meta.dirname, '..', 'holdfast')
 /** The time that is reserved for creating the schedules. */
@@ -158,16 +155,10 @@ async function writeConfig(
   const monitor = createServer((_, response) => response.end())
   await once(monitor.listen(0, '127.0.0.1'), 'listening')
   cleanup.add(async () => monitor.close().closeAllConnections())
-  const { recipient } = await createAgeIdentity(dir)
-  const { privateKeyPem, publicKey } = generateSigningKey()
-  const [configFile, privateKeyFile] = [join(dir, 'holdfast.yaml'), join(dir, 'signing.pem')]
-  await writeFile(privateKeyFile, privateKeyPem, { mode: 0o600 })
   const commands = { backup: ['sh', '-c', BACKUP_SCRIPT, 'sh', join(dir, 'trap')], restore: ['cat'], verify: ['true'] }
-  const config = {
+  return writeInstallation(dir, {
     temporal: { address },
     repositories: { hot: repository },
-    encryption: { recipients: [recipient], check: false },
-    signing: { keyId: 'bench', privateKeyFile, publicKeys: { bench: publicKey } },
     notifications: {
       heartbeat: `http://127.0.0.1:${(monitor.address() as AddressInfo).port}`,
       allowPrivateAddresses: true,
@@ -175,9 +166,7 @@ async function writeConfig(
     sources: Object.fromEntries(
       ['warm-up', ...sources].map((name) => [name, { driver: 'command', repository: 'hot', commands }]),
     ),
-  }
-  await writeFile(configFile, stringify(config, { aliasDuplicateObjects: false }))
-  return initRepositories(configFile)
+  })
 }
 
 async function startWorker({ dir, cleanup }: Bench, configFile: string, role: string, number: number): Promise<Server> {

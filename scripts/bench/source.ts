@@ -16,7 +16,6 @@ import { pgbackrestSource } from '../../src/drivers/postgres-physical/config.ts'
 import { driver as physicalDriver } from '../../src/drivers/postgres-physical/driver.ts'
 import type { DriverDefinition } from '../../src/driver-kit/driver.ts'
 import { openSource, type Source } from '../../src/drivers/source.ts'
-import { run } from '../../src/util/process/run.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { loadChunkIndex } from '../../src/repository/delta/chunk-index.ts'
 import { chooseChunkBytes, IndexBuilder } from '../../src/repository/delta/index-builder.ts'
@@ -25,13 +24,13 @@ import { createS3Store } from '../../src/repository/stores/s3/store.ts'
 import type { Store } from '../../src/repository/stores/store.ts'
 import { createArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { type ArtifactSource, createArtifactSource } from '../../src/repository/stream/artifact-source.ts'
-import { findProgram } from '../toolbox/find.ts'
 import { archiveCommand, createStanza, writePgbackrestConfig } from '../toolbox/pgbackrest.ts'
 import { type Cluster, createCluster, OS_USER } from '../toolbox/postgres.ts'
 import { type S3Server, startS3 } from '../toolbox/s3.ts'
 import type { Bench } from './bench.ts'
 import { fillOrderTables } from './fill.ts'
 import { BUCKET, DATABASE, STANZA } from './names.ts'
+import { createAgeIdentity } from '../installation.ts'
 
 export interface BenchSource {
   cluster: Cluster
@@ -116,15 +115,6 @@ export async function startSource(bench: Bench, tables = 4): Promise<BenchSource
       for (const { key } of listOwnObjects(manifest)) await store.delete(key)
     },
     servers: () => [cluster.pid, s3.pid].filter((pid) => pid !== undefined),
-  }
-}
-
-export async function createAgeIdentity(dir: string): Promise<{ identityFile: string; recipient: string }> {
-  const identityFile = join(dir, 'identity.txt')
-  await run({ program: findProgram('age-keygen'), args: ['-o', identityFile] })
-  return {
-    identityFile,
-    recipient: (await run({ program: findProgram('age-keygen'), args: ['-y', identityFile] })).stdout.trim(),
   }
 }
 

@@ -8,11 +8,12 @@ import { PROGRAMS } from '../toolbox/programs.ts'
 import type { Bench } from './bench.ts'
 import { type CpuBudget, measureCpuBudget } from './cpu-budget.ts'
 import { openDistantS3 } from './distant-s3.ts'
-import { createKeys, type InstalledPackage, installPackage, startHoldfastUp } from './installation.ts'
+import { type InstalledPackage, installPackage, startHoldfastUp } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { measureInRounds, type Samples, type Variant } from './rounds.ts'
 import { buildBytesRow, buildComparisonRow, median, round } from './rows.ts'
 import { DURABLE_SETTINGS } from './server-restore.ts'
+import { createKeys } from '../installation.ts'
 
 export const SPEED_PARTS = ['speed-backup', 'speed-restore']
 const COPY = 'restored'

@@ -9,10 +9,11 @@ import { run } from '../../src/util/process/run.ts'
 import { type Cluster, createCluster } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
 import { fillOrderTables } from './fill.ts'
-import { createKeys, installPackage, startHoldfastUp } from './installation.ts'
+import { installPackage, startHoldfastUp } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { formatBusyCores, measureInRounds, type Variant } from './rounds.ts'
 import { buildBytesRow, buildComparisonRow } from './rows.ts'
+import { createKeys } from '../installation.ts'
 
 export const UNDO_PARTS = ['undo', 'undo-search']
 const SMALL = 'small'

@@ -8,10 +8,11 @@ import { type Cluster, createCluster, createPostgresDir, OS_USER } from '../tool
 import type { Bench } from './bench.ts'
 import { type BenchStore, openDistantS3 } from './distant-s3.ts'
 import { fillOrderTables } from './fill.ts'
-import { configureHoldfast, createKeys, installPackage } from './installation.ts'
+import { configureHoldfast, installPackage } from './installation.ts'
 import { DATABASE, STANZA } from './names.ts'
 import { formatBusyCores, measureInRounds, type Variant } from './rounds.ts'
 import { buildComparisonRow } from './rows.ts'
+import { createKeys } from '../installation.ts'
 
 const SEGMENTS = 31
 

@@ -14,13 +14,14 @@ import { openServices } from '../../workers/services.ts'
 import { freePort } from '../toolbox/ports.ts'
 import { AGED_ARCHIVE, ageRepository, type SampleRecords } from './aged-repository.ts'
 import type { Bench } from './bench.ts'
-import { configureHoldfast, createKeys, installPackage } from './installation.ts'
+import { configureHoldfast, installPackage } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { createDumpWorkload } from './restic-workloads.ts'
 import { buildBytesRow, round } from './rows.ts'
 import { type CountedRequest, describeRequests, startCountedBucket } from './s3-requests.ts'
 import { loadInventories } from '../../src/config/discovery/load-inventories.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
+import { createKeys } from '../installation.ts'
 
 /** The minutes at rest in each round. Three rounds cover the longest interval of the routine reads. */
 const REST_MINUTES = 5

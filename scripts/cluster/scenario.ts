@@ -34,8 +34,12 @@ export async function checkInstallation({ installation: { holdfast, tryCommand }
 }
 
 /** Counts the actions of some minutes without any work, and scales them to a day. */
-export async function measureIdleActions({ temporal, signal, say }: ClusterBed, minutes: number): Promise<void> {
-  // The server writes some WAL for a while after its last change.
+export async function measureIdleActions(
+  { temporal, installation, signal, say }: ClusterBed,
+  minutes: number,
+): Promise<void> {
+  // After its last change, the server writes WAL at its next checkpoint, and for a few seconds more.
+  await installation.server.query('checkpoint')
   await delay(45_000, undefined, { signal })
   const before = await temporal.countActions()
   await delay(minutes * 60_000, undefined, { signal })

@@ -28,7 +28,7 @@ export const LAYERS = [
     (name) => `util/${name}`,
   ),
   ...['applications', 'repository', 'driver-kit', 'postgres', 'drivers'],
-  ...['config', 'failover', 'temporal', 'restore/history'],
+  ...['config', 'failover', 'temporal', 'results', 'restore/history'],
   ...['status', 'notify', 'reports', 'doctor'].map((name) => `monitoring/${name}`),
   ...['restore', 'warm-standby', 'web', 'cli'],
 ].map((name) => `src/${name}`)
@@ -37,6 +37,9 @@ export const LAYERS = [
 const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'monitoring/doctor', 'web', 'cli'].map(
   (name) => `src/${name}`,
 )
+
+/** Production code gets this driver only from the registry. What others need of dumps is in `src/postgres`. */
+const DUMP_DRIVER = 'src/drivers/postgres-logical'
 
 const listLayersUpTo = (folder: string): string[] => LAYERS.slice(0, LAYERS.indexOf(folder) + 1)
 
@@ -75,6 +78,8 @@ export function checkImport(file: string, { specifier, typeOnly }: SourceImport)
   const target = resolveImport(file, specifier)
   if (target === undefined)
     return rule.forbidden?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
+  if (isWithin(target, DUMP_DRIVER) && !['src/drivers', 'scripts'].some((folder) => isWithin(file, folder)))
+    return `${file} may not import ${target}: load the driver from the registry, or move shared code to src/postgres`
   if (rule.allowed.some((folder) => isWithin(target, folder))) return undefined
   if (!rule.types?.some((folder) => isWithin(target, folder)))
     return `${rule.from} may not import ${target}: only ${rule.allowed.join(', ')}`

@@ -7,6 +7,7 @@ import type { Pair, PairSite } from '../toolbox/pair.ts'
 import type { S3Server } from '../toolbox/s3.ts'
 import type { TemporalServer } from '../toolbox/temporal.ts'
 import { FAILOVER_USER, RECORD, STANZA, TTL_SECONDS, ZONE } from './names.ts'
+import type { KeySections } from '../installation.ts'
 
 export interface AdjustableConfig {
   repositories: Record<string, object>
@@ -21,10 +22,7 @@ export interface QuickstartConfigInputs {
   pair: Pair
   temporal: TemporalServer
   samples: Record<string, SampleSource>
-  recipient: string
-  identityFile: string
-  publicKey: string
-  privateKeyFile: string
+  keys: KeySections
   accessKeyFile: string
   secretKeyFile: string
   tsigFile: string
@@ -62,8 +60,7 @@ export function renderQuickstartConfig(
         secretAccessKey: file(parts.secretKeyFile),
       },
     },
-    encryption: { recipients: [parts.recipient], identityFile: parts.identityFile },
-    signing: { keyId: 'quickstart', privateKeyFile: parts.privateKeyFile, publicKeys: { quickstart: parts.publicKey } },
+    ...parts.keys,
     sources: {
       shop: {
         driver: 'postgres-physical',

@@ -7,9 +7,8 @@ import { loadConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { destroyInstance } from '../../src/postgres/instance/isolated-instance.ts'
 import type { Command } from '../../src/util/process/command.ts'
-import { type Daemon, run, startDaemon } from '../../src/util/process/run.ts'
+import { type Daemon, startDaemon } from '../../src/util/process/run.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
-import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { ifMissing } from '../../src/util/filesystem/missing-files.ts'
 import { bundleWorkflows } from '../../workers/workflow-bundle.ts'
 import type { OpenSample, SampleSource } from '../sources/sample.ts'
@@ -23,6 +22,7 @@ import { startTemporal, type TemporalServer } from '../toolbox/temporal.ts'
 import { type AdjustableConfig, renderQuickstartConfig } from './config-text.ts'
 import { DATABASE, FAILOVER_USER, STANZA, TTL_SECONDS, ZONE } from './names.ts'
 import { initRepositories } from '../toolbox/repositories.ts'
+import { createKeys } from '../installation.ts'
 
 export interface Stack {
   dir: string
@@ -209,25 +209,17 @@ type ConfigParts = Pick<Stack, 's3' | 'dns' | 'pair' | 'temporal' | 'samples'>
 async function writeConfig(dir: string, parts: ConfigParts, adjust: StackOptions['adjust']): Promise<string> {
   const keys = join(dir, 'keys')
   await mkdir(keys, { mode: 0o700 })
-  const identityFile = join(keys, 'identity.txt')
-  await run({ program: findProgram('age-keygen'), args: ['-o', identityFile] })
-  const recipient = (await run({ program: findProgram('age-keygen'), args: ['-y', identityFile] })).stdout.trim()
-  const signing = generateSigningKey()
   const secret = async (name: string, value: string) => {
     await writeFile(join(keys, name), value, { mode: 0o600 })
     return join(keys, name)
   }
   const files = {
-    privateKeyFile: await secret('signing.pem', signing.privateKeyPem),
     accessKeyFile: await secret('s3-access-key', parts.s3.accessKeyId),
     secretKeyFile: await secret('s3-secret-key', parts.s3.secretAccessKey),
     tsigFile: await secret('tsig', parts.dns.key.secret),
     connectionFile: await secret('connection', parts.pair.primary.connection()),
   }
-  const text = renderQuickstartConfig(
-    { dir, recipient, identityFile, publicKey: signing.publicKey, ...parts, ...files },
-    adjust,
-  )
+  const text = renderQuickstartConfig({ dir, keys: (await createKeys(keys)).keys, ...parts, ...files }, adjust)
   const scratch = join(dir, 'scratch')
   await mkdir(scratch)
   await chmod(scratch, 0o755)

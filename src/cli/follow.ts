@@ -17,8 +17,8 @@ import type { OpenedServices } from '../monitoring/status/opened-services.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
 import { toFailure } from '../temporal/runs/convert-failure.ts'
 import { formatProgress, readActivityProgress } from '../temporal/runs/describe.ts'
-import { formatDecision } from '../temporal/runs/format-decision.ts'
-import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
+import { formatDecision } from '../results/format-decision.ts'
+import { formatWorkflowResult } from '../results/format-result.ts'
 import { describeMissingWorkers } from '../temporal/runs/missing-workers.ts'
 import { askForConfirmation } from './confirm.ts'
 import {
@@ -31,6 +31,7 @@ import {
 } from './context.ts'
 import type { CommandOutput } from './output.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
+import type { Lines } from '../results/summarize-result.ts'
 
 const POLL_INTERVAL_MS = 500
 /** While the history of a run does not grow, the interval rises to that of the workers' heartbeats. */

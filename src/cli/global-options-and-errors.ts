@@ -8,11 +8,12 @@ import type { WorkflowType } from '../contract/inputs.ts'
 import type { WorkflowResult } from '../contract/results.ts'
 import { EXIT, HoldfastError, messageOf } from '../core/errors.ts'
 import { VERSION } from '../core/version.ts'
-import { formatWorkflowResult, type Lines } from '../temporal/runs/format.ts'
+import { formatWorkflowResult } from '../results/format-result.ts'
 import { createFailure, type Failure } from '../temporal/runs/plain-failure.ts'
 import { getExitCodeOffset } from './argv.ts'
 import { type CliWiring, type CommandContext, EarlyExit } from './context.ts'
 import { createOutput, type Streams } from './output.ts'
+import type { Lines } from '../results/summarize-result.ts'
 
 /** The description of each exit code. Scripts rely on these codes. */
 export const EXIT_MEANINGS: Record<keyof typeof EXIT, string> = {

@@ -7,7 +7,7 @@ import { type Progress, createSilentContext } from '../core/progress.ts'
 import { promoteDirectly } from '../warm-standby/promote-offline.ts'
 import { type PromotionTarget, previewPromotion } from '../warm-standby/run-promotion.ts'
 import { formatProgress } from '../temporal/runs/describe.ts'
-import { formatWorkflowResult } from '../temporal/runs/format.ts'
+import { formatWorkflowResult } from '../results/format-result.ts'
 import { prompt } from './confirm.ts'
 import { type CommandContext, EarlyExit, withInterruptSignal, withServices } from './context.ts'
 

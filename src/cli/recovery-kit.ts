@@ -4,7 +4,7 @@ import { basename } from 'node:path'
 import { EXIT, errors, messageOf } from '../core/errors.ts'
 import { exportKit } from '../restore/kit/export.ts'
 import type { RecoveryKit } from '../restore/kit/kit-file.ts'
-import { formatWarnings } from '../temporal/runs/format.ts'
+import { formatWarnings } from '../results/format-result.ts'
 import { prompt } from './confirm.ts'
 import { type CommandContext, withServices } from './context.ts'
 

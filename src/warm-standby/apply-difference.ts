@@ -8,8 +8,8 @@ import { LOCAL_IO_MS, allowSilence } from '../util/concurrency/watchdog.ts'
 import { hasErrorCode } from '../core/errors.ts'
 import type { Client } from '../postgres/connection/client.ts'
 import { RowDigest } from '../postgres/verify/row-digest.ts'
-import { skipOutsideSelection, withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
-import { readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
+import { skipOutsideSelection, withLoadSession } from '../postgres/load/load-job.ts'
+import { readEntries } from '../postgres/load/plan-load.ts'
 import {
   type RowFile,
   type TableDifference,
@@ -17,16 +17,11 @@ import {
   digestRowFiles,
   explainsChange,
   readRowFiles,
-} from '../drivers/postgres-logical/dump/diff-rows.ts'
+} from '../postgres/dump/diff-rows.ts'
 import { readIndexedRows } from './key-index.ts'
 import type { StandbyLoad } from './standby-load.ts'
 import { type Standby, recordPoint, removeOtherPoints, savePoint } from './standby-record.ts'
-import {
-  listUnsharedRanges,
-  openStoredRows,
-  type StoredRows,
-  type TableRange,
-} from '../drivers/postgres-logical/dump/stored-rows.ts'
+import { listUnsharedRanges, openStoredRows, type StoredRows, type TableRange } from '../postgres/dump/stored-rows.ts'
 import { CHANGES, type TargetTable, beginRowTransaction, isRejected, readReplacedRows } from './standby-tables.ts'
 import { omitWorkTables } from '../postgres/backup/work-objects.ts'
 

@@ -5,15 +5,15 @@
 import { collectReachable } from '../postgres/restore/dependencies.ts'
 import type { DatabaseSetting } from '../postgres/server/server-settings.ts'
 import { quoteIdentifier, quoteLiteral } from '../postgres/sql/quote.ts'
-import { formatSettingStatement, formatVisibleSetting } from '../drivers/postgres-logical/database-properties.ts'
-import type { PointName } from '../drivers/postgres-logical/load/load-problems.ts'
-import { listGroups } from '../drivers/postgres-logical/load/plan-roles.ts'
+import { formatSettingStatement, formatVisibleSetting } from '../postgres/restore/database-properties.ts'
+import type { PointName } from '../postgres/load/load-problems.ts'
+import { listGroups } from '../postgres/load/plan-roles.ts'
 import {
   PRIVILEGED_ATTRIBUTES,
   ROLE_FLAGS,
   type RoleAttributes,
   type RoleMembership,
-} from '../drivers/postgres-logical/load/roles-and-database.ts'
+} from '../postgres/load/roles-and-database.ts'
 
 /** The roles of one server. */
 export interface RoleCatalog {

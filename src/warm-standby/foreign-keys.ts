@@ -10,8 +10,8 @@ import type { Warning } from '../core/warnings.ts'
 import { type Client, queryValue, queryRows } from '../postgres/connection/client.ts'
 import type { TocEntry } from '../postgres/backup/dump-toc.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../postgres/privileges/run-as-owner.ts'
-import { type LoadTarget, withLoadSession } from '../drivers/postgres-logical/load/load-job.ts'
-import { queryByName } from '../drivers/postgres-logical/load/retry-failed.ts'
+import { type LoadTarget, withLoadSession } from '../postgres/load/load-job.ts'
+import { queryByName } from '../postgres/load/retry-failed.ts'
 import { sqlPattern } from '../core/sql-lexer.ts'
 
 /** Captures the table, the name and the referenced table. */

@@ -8,8 +8,8 @@
 import type { Warning } from '../core/warnings.ts'
 import { type Client, queryRows, queryValue } from '../postgres/connection/client.ts'
 import { quoteIdentifier } from '../postgres/sql/quote.ts'
-import type { LoadJob } from '../drivers/postgres-logical/load/load-job.ts'
-import { loadRoles } from '../drivers/postgres-logical/load/roles-and-database.ts'
+import type { LoadJob } from '../postgres/load/load-job.ts'
+import { loadRoles } from '../postgres/load/roles-and-database.ts'
 import { type StandbyContext, formatMarkerName } from './standby-server.ts'
 
 const hasRole = (on: Client | string, role: string) =>

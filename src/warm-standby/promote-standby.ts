@@ -18,39 +18,32 @@ import {
   applyDatabaseSettings,
   readDatabaseProperties,
   resetSetting,
-} from '../drivers/postgres-logical/database-properties.ts'
-import { dropDatabase, swapDatabaseNames } from '../drivers/postgres-logical/database-swap.ts'
-import { dumpDefinitions } from '../drivers/postgres-logical/definitions/check-staged.ts'
-import {
-  type MissingDefinition,
-  listMissingDefinitions,
-} from '../drivers/postgres-logical/definitions/missing-definitions.ts'
-import { selectSessionSettings } from '../drivers/postgres-logical/live-settings.ts'
-import { runExtensionSteps } from '../drivers/postgres-logical/load/extension-steps.ts'
-import { runRestorePass } from '../drivers/postgres-logical/load/load-archive.ts'
+} from '../postgres/restore/database-properties.ts'
+import { dropDatabase, swapDatabaseNames } from '../postgres/restore/database-swap.ts'
+import { dumpDefinitions } from '../postgres/definitions/check-staged.ts'
+import { type MissingDefinition, listMissingDefinitions } from '../postgres/definitions/missing-definitions.ts'
+import { selectSessionSettings } from '../postgres/restore/live-settings.ts'
+import { runExtensionSteps } from '../postgres/load/extension-steps.ts'
+import { runRestorePass } from '../postgres/load/load-archive.ts'
 import {
   type LoadTarget,
   type LocalArchive,
   STANDBY_SCHEMA,
   skipOutsideSelection,
   withLoadSession,
-} from '../drivers/postgres-logical/load/load-job.ts'
-import { toProblemWarning } from '../drivers/postgres-logical/load/load-problems.ts'
-import { listIncompleteObjects, toIncompleteWarning } from '../drivers/postgres-logical/load/materialized-views.ts'
-import { PRODUCTION_KINDS, readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
-import { pauseJobs } from '../drivers/postgres-logical/load/prepare-copy.ts'
-import { addNotValid } from '../drivers/postgres-logical/load/retry-failed.ts'
-import { finishArchive, openDefinitions } from '../drivers/postgres-logical/load/roles-and-database.ts'
-import { describeValuesAhead } from '../drivers/postgres-logical/load/transaction-ids.ts'
-import { readAdminStatements, replaceMissingPolicies } from '../drivers/postgres-logical/load/unprivileged-load.ts'
-import { requireComplete } from '../drivers/postgres-logical/require-complete.ts'
-import { describeForeignSessions, findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
-import {
-  compareDefinitions,
-  handOverAndCheck,
-  stagingReplacedError,
-} from '../drivers/postgres-logical/stage-database.ts'
-import { checkExtensionsWork } from '../drivers/postgres-logical/verify.ts'
+} from '../postgres/load/load-job.ts'
+import { toProblemWarning } from '../postgres/load/load-problems.ts'
+import { listIncompleteObjects, toIncompleteWarning } from '../postgres/load/materialized-views.ts'
+import { PRODUCTION_KINDS, readEntries } from '../postgres/load/plan-load.ts'
+import { pauseJobs } from '../postgres/load/prepare-copy.ts'
+import { addNotValid } from '../postgres/load/retry-failed.ts'
+import { finishArchive, openDefinitions } from '../postgres/load/roles-and-database.ts'
+import { describeValuesAhead } from '../postgres/load/transaction-ids.ts'
+import { readAdminStatements, replaceMissingPolicies } from '../postgres/load/unprivileged-load.ts'
+import { requireComplete } from '../postgres/restore/require-complete.ts'
+import { describeForeignSessions, findDatabaseOid } from '../postgres/restore/restore-target.ts'
+import { compareDefinitions, handOverAndCheck, stagingReplacedError } from '../postgres/restore/stage-database.ts'
+import { checkExtensionsWork } from '../postgres/verify/verify-dump.ts'
 import { listConstraints, planForeignKeys, validateKeys } from './foreign-keys.ts'
 import { releaseRoles } from './marker-role.ts'
 import { describeRejectedSettings, listKnownLosses, updateRoles } from './standby-differences.ts'

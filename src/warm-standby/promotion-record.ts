@@ -8,7 +8,7 @@
 import { messageOf } from '../core/errors.ts'
 import { type Warning, toWarnings } from '../core/warnings.ts'
 import { queryRows } from '../postgres/connection/client.ts'
-import { findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
+import { findDatabaseOid } from '../postgres/restore/restore-target.ts'
 import type { CompletedStandby } from './promote-standby.ts'
 import { type StandbyContext, toLockKey } from './standby-server.ts'
 

@@ -15,7 +15,7 @@ import { quoteShellArg } from '../core/shell.ts'
 import { chooseForRestore } from '../core/retention/shrink.ts'
 import { createDamageTest, listApplicablePoints, selectStandbyPoint } from '../core/warm-standby.ts'
 import { type Warning, dedupeWarnings, formatWarning } from '../core/warnings.ts'
-import { describeForeignSessions, findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
+import { describeForeignSessions, findDatabaseOid } from '../postgres/restore/restore-target.ts'
 import {
   type CompletedStandby,
   commitPromotion,

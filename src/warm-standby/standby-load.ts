@@ -14,19 +14,16 @@ import { type TocEntry, readLeadingContents } from '../postgres/backup/dump-toc.
 import { quoteIdentifier } from '../postgres/sql/quote.ts'
 import { formatLoginName } from '../postgres/privileges/temporary-login.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
-import type { LogicalSourceConfig } from '../drivers/postgres-logical/config.ts'
-import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts'
-import {
-  type MissingDefinition,
-  listMissingDefinitions,
-} from '../drivers/postgres-logical/definitions/missing-definitions.ts'
-import { findSplitArchive } from '../drivers/postgres-logical/dump/split-archive.ts'
-import { selectSessionSettings } from '../drivers/postgres-logical/live-settings.ts'
-import type { LoadJob, LoadLogin } from '../drivers/postgres-logical/load/load-job.ts'
-import type { LoadProblem } from '../drivers/postgres-logical/load/load-problems.ts'
-import { describeMissingPasswords } from '../drivers/postgres-logical/load/roles-and-database.ts'
-import { admitLogin } from '../drivers/postgres-logical/load/unprivileged-load.ts'
-import { requireComplete } from '../drivers/postgres-logical/require-complete.ts'
+import type { LogicalSourceConfig } from '../postgres/dump-config.ts'
+import { readRecordedSource } from '../postgres/dump/database-info.ts'
+import { type MissingDefinition, listMissingDefinitions } from '../postgres/definitions/missing-definitions.ts'
+import { findSplitArchive } from '../postgres/dump/split-archive.ts'
+import { selectSessionSettings } from '../postgres/restore/live-settings.ts'
+import type { LoadJob, LoadLogin } from '../postgres/load/load-job.ts'
+import type { LoadProblem } from '../postgres/load/load-problems.ts'
+import { describeMissingPasswords } from '../postgres/load/roles-and-database.ts'
+import { admitLogin } from '../postgres/load/unprivileged-load.ts'
+import { requireComplete } from '../postgres/restore/require-complete.ts'
 import {
   type PreparedStaging,
   applySearchPaths,
@@ -35,12 +32,12 @@ import {
   findOwnLoginReason,
   openLoadLogin,
   planStaging,
-} from '../drivers/postgres-logical/stage-database.ts'
-import { checkContent } from '../drivers/postgres-logical/verify.ts'
+} from '../postgres/restore/stage-database.ts'
+import { checkContent } from '../postgres/verify/verify-dump.ts'
 import { createStandbyRoles } from './marker-role.ts'
 import { RECORD_TABLES, type Standby } from './standby-record.ts'
 import { type LockedStandby, type StandbyContext, formatStandbyName, getPromotedName } from './standby-server.ts'
-import type { ReadablePoint } from '../drivers/postgres-logical/dump/stored-rows.ts'
+import type { ReadablePoint } from '../postgres/dump/stored-rows.ts'
 
 const DEFERRED_KINDS =
   /^(?:FK CONSTRAINT|TRIGGER|POLICY|ROW SECURITY|EVENT TRIGGER|PUBLICATION.*|SUBSCRIPTION.*|USER MAPPING)$/

@@ -16,18 +16,18 @@ import { type Client, queryValue, queryColumn, queryRows, withClient } from '../
 import { readLeadingContents } from '../postgres/backup/dump-toc.ts'
 import { quoteIdentifier } from '../postgres/sql/quote.ts'
 import type { ArtifactSource } from '../repository/stream/artifact-source.ts'
-import { VALIDATIONS_PART } from '../drivers/postgres-logical/columns.ts'
-import { TOC_ROLE } from '../drivers/postgres-logical/dump/split-archive.ts'
+import { VALIDATIONS_PART } from '../postgres/dump/columns.ts'
+import { TOC_ROLE } from '../postgres/dump/split-archive.ts'
 import {
   type LoadJob,
   type LoadLogin,
   type LoadTarget,
   STANDBY_SCHEMA,
   withLoadSession,
-} from '../drivers/postgres-logical/load/load-job.ts'
-import type { LoadProblem } from '../drivers/postgres-logical/load/load-problems.ts'
-import { findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
-import type { ReadablePoint } from '../drivers/postgres-logical/dump/stored-rows.ts'
+} from '../postgres/load/load-job.ts'
+import type { LoadProblem } from '../postgres/load/load-problems.ts'
+import { findDatabaseOid } from '../postgres/restore/restore-target.ts'
+import type { ReadablePoint } from '../postgres/dump/stored-rows.ts'
 import { sqlPattern } from '../core/sql-lexer.ts'
 
 export interface StandbyDetails {

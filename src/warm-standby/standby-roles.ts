@@ -7,13 +7,9 @@ import { type Client, queryColumn, queryRows, queryValue, withClient } from '../
 import { collectReachable } from '../postgres/restore/dependencies.ts'
 import { quoteIdentifier } from '../postgres/sql/quote.ts'
 import { formatLoginName } from '../postgres/privileges/temporary-login.ts'
-import { readDatabaseProperties } from '../drivers/postgres-logical/database-properties.ts'
-import { listGroups, listRelatedRoles, listReservedRoles } from '../drivers/postgres-logical/load/plan-roles.ts'
-import {
-  type RoleAttributes,
-  readMemberships,
-  readRoleAttributes,
-} from '../drivers/postgres-logical/load/roles-and-database.ts'
+import { readDatabaseProperties } from '../postgres/restore/database-properties.ts'
+import { listGroups, listRelatedRoles, listReservedRoles } from '../postgres/load/plan-roles.ts'
+import { type RoleAttributes, readMemberships, readRoleAttributes } from '../postgres/load/roles-and-database.ts'
 import { type BackupRoles, type RoleCatalog, type RoleDifference, type ServerRoles, diffRole } from './diff-roles.ts'
 import { ensureMarker } from './marker-role.ts'
 import type { PlannedStandbyLoad } from './standby-load.ts'

@@ -12,17 +12,17 @@ import { toWarnings } from '../core/warnings.ts'
 import { listRecordedExtensions } from '../postgres/extensions.ts'
 import { describeEntry } from '../postgres/backup/dump-toc.ts'
 import { quoteIdentifier } from '../postgres/sql/quote.ts'
-import { CORRECTIONS_PART } from '../drivers/postgres-logical/columns.ts'
-import { readRecordedSource } from '../drivers/postgres-logical/database-info.ts'
-import { dropDatabase, swapDatabaseNames } from '../drivers/postgres-logical/database-swap.ts'
-import { isDefinition } from '../drivers/postgres-logical/definitions/list-definitions.ts'
-import { requireCompatibleServer } from '../drivers/postgres-logical/in-place.ts'
-import { analyzeTables } from '../drivers/postgres-logical/load/analyze.ts'
-import { refreshViews } from '../drivers/postgres-logical/load/materialized-views.ts'
-import { readEntries } from '../drivers/postgres-logical/load/plan-load.ts'
-import { loadDatabase, openDefinitions } from '../drivers/postgres-logical/load/roles-and-database.ts'
-import { findDatabaseOid } from '../drivers/postgres-logical/restore-target.ts'
-import { applySearchPaths } from '../drivers/postgres-logical/stage-database.ts'
+import { CORRECTIONS_PART } from '../postgres/dump/columns.ts'
+import { readRecordedSource } from '../postgres/dump/database-info.ts'
+import { dropDatabase, swapDatabaseNames } from '../postgres/restore/database-swap.ts'
+import { isDefinition } from '../postgres/definitions/list-definitions.ts'
+import { requireCompatibleServer } from '../postgres/restore/dump-in-place.ts'
+import { analyzeTables } from '../postgres/load/analyze.ts'
+import { refreshViews } from '../postgres/load/materialized-views.ts'
+import { readEntries } from '../postgres/load/plan-load.ts'
+import { loadDatabase, openDefinitions } from '../postgres/load/roles-and-database.ts'
+import { findDatabaseOid } from '../postgres/restore/restore-target.ts'
+import { applySearchPaths } from '../postgres/restore/stage-database.ts'
 import { type AppliedRows, applyDifference } from './apply-difference.ts'
 import { updateKeyIndex } from './key-index.ts'
 import {
@@ -41,7 +41,7 @@ import {
   createTemporaryName,
   formatStandbyName,
 } from './standby-server.ts'
-import type { ReadablePoint } from '../drivers/postgres-logical/dump/stored-rows.ts'
+import type { ReadablePoint } from '../postgres/dump/stored-rows.ts'
 
 /** A little less than a day, so that the daily schedule finds the comparison due. */
 const COMPARISON_INTERVAL_MS = 23 * 3_600_000

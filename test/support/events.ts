@@ -1,7 +1,7 @@
 /** Shared helpers for event store tests. */
 import { LENSES } from '../../scripts/sources/event-store.ts'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import { logicalSource, type LogicalSourceConfig } from '../../src/drivers/postgres-logical/config.ts'
+import { logicalSource, type LogicalSourceConfig } from '../../src/postgres/dump-config.ts'
 import { withClient } from './session.ts'
 
 /** Returns the configuration of an event store. `lenses` and `baseline` go into its section `events`. */

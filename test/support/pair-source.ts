@@ -2,27 +2,24 @@
  * A failover group with physical and logical sources and a real worker per role. Tests stop workers to simulate
  * outages.
  */
-import { chmod, mkdir, writeFile } from 'node:fs/promises'
+import { chmod, mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Client } from '@temporalio/client'
 import { DefaultLogger, Runtime } from '@temporalio/worker'
-import { stringify } from 'yaml'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { createPair, type Pair, type PairSite } from '../../scripts/toolbox/pair.ts'
 import { createStanza, writePgbackrestConfig } from '../../scripts/toolbox/pgbackrest.ts'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { OS_USER, createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
-import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { openServices } from '../../workers/services.ts'
 import { parseRoles, type RunningWorker, startWorker } from '../../workers/worker.ts'
-import { makeIdentity } from './age.ts'
 import { dropTemplate0, QUIET } from './sites.ts'
-import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
+import { writeInstallation } from '../../scripts/installation.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
 
@@ -150,10 +147,6 @@ interface ConfigParts {
 }
 
 async function writeConfig({ dir, pair, scratchDir, address, backrest, slowUntil }: ConfigParts): Promise<string> {
-  const identity = await makeIdentity(dir)
-  const signing = generateSigningKey()
-  const privateKeyFile = join(dir, 'signing.pem')
-  await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
   const common = {
     group: 'shop',
     repository: 'hot',
@@ -173,35 +166,27 @@ async function writeConfig({ dir, pair, scratchDir, address, backrest, slowUntil
       verify: ['true'],
     },
   }
-  const file = join(dir, 'holdfast.yaml')
-  await writeFile(
-    file,
-    stringify({
-      temporal: { address },
-      repositories: { hot: await initFolderRepository(join(dir, 'hot')) },
-      encryption: { recipients: [identity.recipient], identityFile: identity.file },
-      signing: { keyId: 'test', privateKeyFile, publicKeys: { test: signing.publicKey } },
-      sources: {
-        shop: {
-          driver: 'postgres-physical',
-          ...common,
-          host: 'east',
-          stanza: STANZA,
-          pgbackrestConfig: backrest('east'),
-        },
-        dumps: { driver: 'postgres-logical', ...common },
-        ...Object.fromEntries([1, 2, 3, 4, 5].map((n) => [`slow${n}`, slow])),
+  return writeInstallation(dir, {
+    temporal: { address },
+    sources: {
+      shop: {
+        driver: 'postgres-physical',
+        ...common,
+        host: 'east',
+        stanza: STANZA,
+        pgbackrestConfig: backrest('east'),
       },
-      failoverGroups: {
-        shop: {
-          database: pair.database,
-          source: 'shop',
-          primary: 'east',
-          sites: { east: site(pair.primary), west: site(pair.standby) },
-          fence: [{ type: 'stop-instance' }],
-        },
+      dumps: { driver: 'postgres-logical', ...common },
+      ...Object.fromEntries([1, 2, 3, 4, 5].map((n) => [`slow${n}`, slow])),
+    },
+    failoverGroups: {
+      shop: {
+        database: pair.database,
+        source: 'shop',
+        primary: 'east',
+        sites: { east: site(pair.primary), west: site(pair.standby) },
+        fence: [{ type: 'stop-instance' }],
       },
-    }),
-  )
-  return file
+    },
+  })
 }

@@ -17,7 +17,6 @@ import {
   POSTGRES_BIN,
   queryOnce,
 } from '../../scripts/toolbox/postgres.ts'
-import { initFolderRepository } from '../../scripts/toolbox/repositories.ts'
 import { startServer } from '../../scripts/toolbox/server.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import { probeListener, until } from '../../src/util/concurrency/wait.ts'
@@ -26,11 +25,10 @@ import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { callPatroni } from '../../src/postgres/patroni/api.ts'
 import { stopProcessesIn } from '../../src/util/process/find-processes.ts'
 import { run } from '../../src/util/process/run.ts'
-import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
 import { parseRoles, startWorker } from '../../workers/worker.ts'
-import { makeIdentity } from './age.ts'
 import { openServices } from '../../workers/services.ts'
+import { writeInstallation } from '../../scripts/installation.ts'
 
 Runtime.install({ logger: new DefaultLogger('ERROR'), telemetryOptions: { logging: { filter: 'ERROR', forward: {} } } })
 
@@ -256,18 +254,7 @@ export async function startHoldfast({ dir, cleanup }: PatroniBed, sections: obje
   const temporal = await startTemporal()
   cleanup.add(() => temporal.stop())
   await mkdir(join(dir, 's'), { mode: 0o755 })
-  const identity = await makeIdentity(dir)
-  const signing = generateSigningKey()
-  const [privateKeyFile, configFile] = [join(dir, 'signing.pem'), join(dir, 'holdfast.yaml')]
-  await writeFile(privateKeyFile, signing.privateKeyPem, { mode: 0o600 })
-  const settings = {
-    temporal: { address: temporal.address },
-    repositories: { hot: await initFolderRepository(join(dir, 'hot')) },
-    encryption: { recipients: [identity.recipient], identityFile: identity.file },
-    signing: { keyId: 'test', privateKeyFile, publicKeys: { test: signing.publicKey } },
-    ...sections,
-  }
-  await writeFile(configFile, stringify(settings, { aliasDuplicateObjects: false }))
+  const configFile = await writeInstallation(dir, { temporal: { address: temporal.address }, ...sections })
   const config = await loadConfig(configFile)
   const client = await connectClient(config.temporal)
   cleanup.add(() => client.connection.close())

@@ -4,7 +4,7 @@
  */
 import { Readable } from 'node:stream'
 import { POSTGRES_BIN } from '../../scripts/toolbox/postgres.ts'
-import { findSplitArchive, streamArchive } from '../../src/drivers/postgres-logical/dump/split-archive.ts'
+import { findSplitArchive, streamArchive } from '../../src/postgres/dump/split-archive.ts'
 import type { Source } from '../../src/drivers/source.ts'
 import { startChain } from '../../src/util/process/pipeline.ts'
 import { readSegments } from '../../src/repository/delta/segments.ts'

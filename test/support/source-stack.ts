@@ -3,17 +3,14 @@ import { existsSync } from 'node:fs'
 import { mkdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { Client } from '@temporalio/client'
-import { stringify } from 'yaml'
 import { createCleanup, startWorkerProcess } from '../../scripts/quickstart/stack.ts'
 import type { OpenSample, SampleSource } from '../../scripts/sources/sample.ts'
 import type { WorkflowRunner } from '../../scripts/sources/restore-scenario.ts'
 import { createAccessibleTempDir } from '../../scripts/toolbox/postgres.ts'
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
-import { generateSigningKey } from '../../src/repository/catalog/signing.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { registerSearchAttributes } from '../../src/temporal/search-attributes.ts'
-import { makeIdentity } from './age.ts'
-import { initRepositories } from '../../scripts/toolbox/repositories.ts'
+import { type KeySections, createKeys, writeInstallation } from '../../scripts/installation.ts'
 
 export interface SourceStack {
   configFile: string
@@ -109,11 +106,7 @@ const runOn =
       args: [input],
     }) as Promise<never>
 
-interface PersistentState {
-  hot: string
-  encryption: object
-  signing: object
-}
+type PersistentState = KeySections & { hot: string }
 
 /** Returns the repository path and the key settings in `home`, creating them on first use. */
 async function ensurePersistentState(home: string): Promise<PersistentState> {
@@ -121,15 +114,7 @@ async function ensurePersistentState(home: string): Promise<PersistentState> {
   if (existsSync(file)) return JSON.parse(await readFile(file, 'utf8')) as PersistentState
   const [keys, hot] = [join(home, 'keys'), join(home, 'hot')]
   for (const folder of [keys, hot]) await mkdir(folder, { mode: 0o755 })
-  const { recipient, file: identityFile } = await makeIdentity(keys)
-  const { publicKey, privateKeyPem } = generateSigningKey()
-  const privateKeyFile = join(keys, 'signing.pem')
-  await writeFile(privateKeyFile, privateKeyPem, { mode: 0o600 })
-  const kept: PersistentState = {
-    hot,
-    encryption: { recipients: [recipient], identityFile },
-    signing: { keyId: 'test', privateKeyFile, publicKeys: { test: publicKey } },
-  }
+  const kept: PersistentState = { hot, ...(await createKeys(keys)).keys }
   await writeFile(file, JSON.stringify(kept))
   return kept
 }
@@ -145,23 +130,19 @@ interface ConfigParts {
 }
 
 async function writeConfig({ dir, kept, address, samples, sets, more, sections }: ConfigParts): Promise<string> {
-  const { hot, encryption, signing } = kept
+  const { hot, ...keys } = kept
   const scratchDir = join(dir, 'scratch')
   await mkdir(scratchDir, { mode: 0o755 })
   // The tests start every backup themselves.
   const common = { repository: 'hot', scratchDir, freshness: 'off' }
   const sources = Object.entries(samples).map(([name, { driver, config }]) => [name, { driver, ...common, ...config }])
-  const file = join(dir, 'holdfast.yaml')
   const config = {
     temporal: { address },
     repositories: { hot: { type: 'folder', path: hot }, ...more },
-    encryption,
-    signing,
     sources: Object.fromEntries(sources),
     sets,
     access: { importDirs: [dir], restoreDirs: [dir] },
     ...sections,
   }
-  await writeFile(file, stringify(config))
-  return initRepositories(file)
+  return writeInstallation(dir, config, keys)
 }

@@ -13,7 +13,7 @@ import { formatConnectCommand } from '../../core/shell.ts'
 import { findArchiveClass } from '../../core/retention/storage-classes.ts'
 import { validateWorkflowInput } from '../../temporal/runs/control.ts'
 import { type Failure, toFailure } from '../../temporal/runs/convert-failure.ts'
-import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../temporal/runs/format.ts'
+import { formatDiscardHint, formatWarnings, formatWorkflowResult } from '../../results/format-result.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   AS_OF_OPTION,

@@ -15,7 +15,7 @@ import { findFirstDrillStarts } from '../../monitoring/status/read-temporal.ts'
 import { updateRun } from '../../temporal/runs/control.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
 import { findNextDrillTime, findOpenDrill, listOpenDrills, takeOverNextDrill } from '../../temporal/runs/find-drill.ts'
-import { formatDrillReport } from '../../temporal/runs/format-drill.ts'
+import { formatDrillReport } from '../../results/format-drill.ts'
 import {
   byOption,
   type CommandContext,

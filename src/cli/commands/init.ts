@@ -30,7 +30,7 @@ import {
   INIT_EXAMPLE,
 } from '../../monitoring/doctor/find-server-and-databases.ts'
 import { parseNewLocation } from '../../repository/new-location.ts'
-import { formatWarnings } from '../../temporal/runs/format.ts'
+import { formatWarnings } from '../../results/format-result.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import { CLUSTER_SOURCE, requireStreamableServer } from '../init/continuous.ts'
 

@@ -6,7 +6,7 @@ import type { ListedInstance } from '../../contract/instances.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { formatBytes, formatDuration } from '../../core/format.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { formatHostSuffix, formatWarnings } from '../../temporal/runs/format.ts'
+import { formatHostSuffix, formatWarnings } from '../../results/format-result.ts'
 import {
   byOption,
   collectRepeated,

@@ -20,7 +20,7 @@ import { moveRepository, type MoveSteps, openDestination } from '../../repositor
 import { initRepository, openStore, replaceRepositoryMarker } from '../../repository/stores/open.ts'
 import { CHECK_MAX_AGE_MS, readRepositoryMarker, REPOSITORY_ID_KEY } from '../../repository/stores/repository-id.ts'
 import { STORE_INDEPENDENT_SETTINGS } from '../../repository/config.ts'
-import { formatWarnings } from '../../temporal/runs/format.ts'
+import { formatWarnings } from '../../results/format-result.ts'
 import { listWritingRuns } from '../../temporal/runs/writing-runs.ts'
 import { type CommandContext, withClientOf, withInterruptSignal } from '../context.ts'
 import { type NewLocation, parseNewLocation, storeCredentials } from '../../repository/new-location.ts'

@@ -40,7 +40,7 @@ import type { CollectorOptions } from '../../monitoring/status/recovery-windows.
 import { listRecoveryPoints, openPoint, type PointListing } from '../../monitoring/status/list-points.ts'
 import { computeSourceStats } from '../../monitoring/status/growth-stats.ts'
 import { addFreedBytes, formatFreedBytes, type PointWithCost } from '../../monitoring/status/storage-costs.ts'
-import { formatPruned, formatWarnings, type Lines } from '../../temporal/runs/format.ts'
+import { formatPruned, formatWarnings } from '../../results/format-result.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   AS_OF_OPTION,
@@ -63,6 +63,7 @@ import { formatWarning } from '../../core/warnings.ts'
 import { describeNewerRecords } from '../../core/points/verification-failures.ts'
 import type { VerificationRecord } from '../../core/records/verification-record.ts'
 import { adviseOnTableChange, listTableChanges } from '../../core/retention/table-changes.ts'
+import type { Lines } from '../../results/summarize-result.ts'
 
 /** Registers `point` and its subcommands. */
 export function addPointCommands(program: CliCommand): void {

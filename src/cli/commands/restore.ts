@@ -28,7 +28,7 @@ import {
   formatDiscardHint,
   formatWarnings,
   formatWorkflowResult,
-} from '../../temporal/runs/format.ts'
+} from '../../results/format-result.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   AS_OF_OPTION,

@@ -1,7 +1,7 @@
 /** Implements `set`, for sets of sources that are backed up and restored together. */
 import { getConfigEntry } from '../../config/lookup.ts'
 import type { SetRecord } from '../../core/points/sets.ts'
-import { formatWarnings } from '../../temporal/runs/format.ts'
+import { formatWarnings } from '../../results/format-result.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   AS_OF_OPTION,

@@ -12,7 +12,7 @@ import { type CommandContext, withServices } from '../context.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
 import { describeTableShrinks } from '../../core/retention/shrink.ts'
 import { isAwaitingConfirmation } from '../../monitoring/status/failover-groups.ts'
-import { formatConfirmCommand } from '../../temporal/runs/format-decision.ts'
+import { formatConfirmCommand } from '../../results/format-decision.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 import {
   formatGroupAlarms,

@@ -14,7 +14,7 @@ import {
 } from './server-sources.ts'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
-import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { type DatabaseListing, isResting, listDatabases } from '../../postgres/server/list-databases.ts'
 import { formatAddress, isSameServer } from '../../postgres/privileges/login-rights.ts'

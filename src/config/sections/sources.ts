@@ -24,7 +24,7 @@ export const isPostgres = (source: SourceConfig): source is PostgresSourceConfig
 /** True if the source is a folder. */
 export const isFolder = (source: SourceConfig): source is Extract<SourceConfig, { driver: 'files' }> =>
   getFormat(source) === 'tree'
-export { logicalSource, type LogicalSourceConfig } from '../../drivers/postgres-logical/config.ts'
+export { logicalSource, type LogicalSourceConfig } from '../../postgres/dump-config.ts'
 export { physicalSource, type PhysicalSourceConfig, usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 
 const member = z.union([

@@ -42,18 +42,18 @@ import {
   digestColumns,
   listColumnTypes,
   VALIDATIONS_PART,
-} from './columns.ts'
-import { listParts, type LogicalSourceConfig } from './config.ts'
+} from '../../postgres/dump/columns.ts'
+import { listParts, type LogicalSourceConfig } from '../../postgres/dump-config.ts'
 import {
   type DatabaseInfo,
   readDatabaseInfo,
   type RecordedSource,
   toHistoryFields,
   toRecordedDatabase,
-} from './database-info.ts'
-import { readDatabaseProperties } from './database-properties.ts'
-import { toDatabaseContent } from './dump-stats.ts'
-import { listOmissionCandidates, recordDumpOmissions } from './dump/find-omissions.ts'
+} from '../../postgres/dump/database-info.ts'
+import { readDatabaseProperties } from '../../postgres/restore/database-properties.ts'
+import { toDatabaseContent } from '../../postgres/dump/dump-stats.ts'
+import { listOmissionCandidates, recordDumpOmissions } from '../../postgres/dump/find-omissions.ts'
 import {
   type DumpJob,
   type DumpPart,
@@ -61,7 +61,7 @@ import {
   startDump,
   startScriptDump,
   storeGlobals,
-} from './dump/pg-dump.ts'
+} from '../../postgres/dump/pg-dump.ts'
 import { ParallelStartError, planTableGroups, startParallelDump } from './dump/parallel-dump.ts'
 import { severalServersError, translateDumpError } from './dump/pg-dump-errors.ts'
 import { planPages } from './pages/plan-pages.ts'
@@ -71,7 +71,7 @@ import {
   limitRows,
   resolveSelection,
   type SourceRelation,
-} from './dump/resolve-selection.ts'
+} from '../../postgres/dump/resolve-selection.ts'
 import {
   asSchemaChange,
   readLockedColumns,

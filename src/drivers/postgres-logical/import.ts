@@ -20,9 +20,14 @@ import type { ImportableBackup, Importer, ImportScanResult } from '../../driver-
 import type { Job } from '../../driver-kit/job.ts'
 import { digestOfFile } from '../../util/filesystem/digest.ts'
 import { inferBackupTime, isSystemCallError, listImportFiles } from '../../driver-kit/import-files.ts'
-import type { LogicalSourceConfig } from './config.ts'
-import { readDatabaseInfo, type RecordedDatabase, type RecordedSource, toRecordedDatabase } from './database-info.ts'
-import { type ScriptSummary, summarizeScript } from './dump/parse-sql-script.ts'
+import type { LogicalSourceConfig } from '../../postgres/dump-config.ts'
+import {
+  readDatabaseInfo,
+  type RecordedDatabase,
+  type RecordedSource,
+  toRecordedDatabase,
+} from '../../postgres/dump/database-info.ts'
+import { type ScriptSummary, summarizeScript } from '../../postgres/dump/parse-sql-script.ts'
 import { sqlPattern, unquoteLiteral } from '../../core/sql-lexer.ts'
 
 /** Additional requirements and warnings for importing the dumps of an event store. */

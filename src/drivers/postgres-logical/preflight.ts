@@ -23,10 +23,10 @@ import {
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { noteCheck, requiredCheck, warningCheck } from '../../driver-kit/checks.ts'
-import { listParts, type LogicalSourceConfig } from './config.ts'
-import { type DatabaseInfo, readDatabaseInfo } from './database-info.ts'
-import { findProviderExtensions } from './dump/provider-extensions.ts'
-import { isSelected, resolveSelection } from './dump/resolve-selection.ts'
+import { listParts, type LogicalSourceConfig } from '../../postgres/dump-config.ts'
+import { type DatabaseInfo, readDatabaseInfo } from '../../postgres/dump/database-info.ts'
+import { findProviderExtensions } from '../../postgres/dump/provider-extensions.ts'
+import { isSelected, resolveSelection } from '../../postgres/dump/resolve-selection.ts'
 
 /**
  * Runs the preflight checks of a logical backup: the configured dump parts, table selection, privileges, extensions and

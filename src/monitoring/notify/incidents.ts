@@ -5,12 +5,12 @@ import type { RunPhase } from '../../contract/search-attributes.ts'
 import { formatLocalTime, plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { runPagePath } from '../../contract/urls.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import { type GroupOverview, isAwaitingConfirmation, SWITCH_WORKFLOWS } from '../status/failover-groups.ts'
 import { formatReasonTitle, type HealthReason, type Overview, type SourceOverview } from '../status/health.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { failedRuns, getRunSeriesKey, isManualRun } from '../status/failed-runs.ts'
 import { REASONS } from '../status/reason-codes.ts'
+import { runName } from '../../results/run-name.ts'
 
 /** A condition that operators or customers must be notified of. */
 export interface Incident {

@@ -4,7 +4,6 @@
  */
 import type { Config } from '../../config/schema.ts'
 import { capitalize, formatDuration, formatTruncatedList, plural } from '../../core/format.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
 import { describeChain, listIntegrityProblems, isChainDamaged } from './audit-integrity.ts'
 import { findDatabasesWithoutSource, readSourceCoverage } from './backup-coverage.ts'
@@ -19,6 +18,7 @@ import {
   toIsoTime,
 } from './period-runs.ts'
 import { compareTestsWithSchedules, type TestAttendance } from './period-tests.ts'
+import { runName } from '../../results/run-name.ts'
 
 /**
  * Reads and verifies the audit log from the start of the period, and asks each PostgreSQL server for its databases.

@@ -13,8 +13,8 @@ import type { FailbackReport, FailoverReport, SwitchReport } from '../../contrac
 import type { RecoveryReport, RestoreReport, SiteRecoveryResult } from '../../contract/results.ts'
 import { formatBytes, formatStopPosition, plural } from '../../core/format.ts'
 import { formatWarning } from '../../core/warnings.ts'
-import { describeDestination } from '../../temporal/runs/format.ts'
 import type { RecordedRun } from './find-run.ts'
+import { describeResult, describeDestination } from '../../results/summarize-result.ts'
 
 /** A failed advisory check does not stop a failover. */
 export type ReportedCheck = CheckOutcome & { isAdvisory?: boolean }
@@ -43,7 +43,7 @@ export function collectFindings(run: RecordedRun): RunFindings {
       ? describeDrill(report as Partial<DrillReport>)
       : trace.failure
         ? describeFailure(run)
-        : describeResult(run)
+        : describeRecordedResult(run)
   const {
     summary = '',
     recoveries = [],
@@ -74,7 +74,7 @@ function describeDrill(report: Partial<DrillReport>): Partial<RunFindings> {
   return { ...report, recoveries: toRecoveries('drill', {}, 'no recovery completed') }
 }
 
-function describeResult({ workflow, report }: RecordedRun): Partial<RunFindings> {
+function describeRecordedResult({ workflow, report }: RecordedRun): Partial<RunFindings> {
   if (workflow === 'failover') return describeFailover(report as FailoverReport)
   if (workflow === 'failback') return describeFailback(report as FailbackReport)
   if (workflow === 'restore') return describeRestore(report as RestoreReport)
@@ -160,7 +160,7 @@ function listSwitchChecks({ from, to, fence, firstWrite }: SwitchReport): CheckO
 }
 
 function describeFailover(report: FailoverReport): Partial<RunFindings> {
-  const { group, mode, from, to, guaranteesLost } = report
+  const { group, mode, from, guaranteesLost } = report
   const state = report.fence.verified
     ? 'is fenced, so'
     : 'may have accepted further writes, so the data loss is unknown, and'
@@ -169,7 +169,7 @@ function describeFailover(report: FailoverReport): Partial<RunFindings> {
     next: `holdfast standby rebuild ${group}`,
   }
   return {
-    summary: `The primary of ${group} moved from ${from} to ${to}.`,
+    summary: `${describeResult('failover', report)}. Before, it was ${from}.`,
     recoveries: toRecoveries('failover', report),
     checks: listSwitchChecks(report),
     followUps: [...listLostGuarantees(guaranteesLost), ...(mode === 'unplanned' ? [rebuild] : [])],
@@ -180,7 +180,7 @@ const listLostGuarantees = (guarantees: string[]): Fix[] =>
   guarantees.map((text) => ({ problem: `A guarantee was given up at the step ${text}` }))
 
 function describeFailback(report: FailbackReport): Partial<RunFindings> {
-  const { group, from, to, method, streaming, lostWrites, keptDataDir, guaranteesLost } = report
+  const { from, to, method, streaming, lostWrites, keptDataDir, guaranteesLost } = report
   const { known, reason, transactions, tables, exported, warnings = [] } = lostWrites
   const counts = tables
     .map(({ name, rows, deletes }) => `${name}: ${plural(rows, 'row')}, ${plural(deletes, 'delete')}`)
@@ -197,7 +197,7 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
     next: 'delete it when it is no longer needed',
   }
   return {
-    summary: `${to} was ${method === 'rewind' ? 'rewound' : 'cloned'} and is the primary of ${group} again.`,
+    summary: `${describeResult('failback', report)}. It was ${method === 'rewind' ? 'rewound' : 'cloned'}.`,
     recoveries: toRecoveries('failback', report.switch),
     checks: [
       {
@@ -265,10 +265,9 @@ function describePointInTimeRecovery(report: RecoveryReport): Partial<RunFinding
 }
 
 function describeSiteRecovery(report: SiteRecoveryResult): Partial<RunFindings> {
-  const { recoverySet, members } = report
-  const restored = members.filter(({ problem }) => problem === undefined).length
+  const { members } = report
   return {
-    summary: `${restored} of ${plural(members.length, 'source')} of the recovery set ${recoverySet} were restored.`,
+    summary: `${describeResult('recoverSite', report)}.`,
     recoveries: toRecoveries('restore', report),
     checks: members.map(({ source, recoveryPoint, problem }) => ({
       name: `${source} is restored`,

@@ -7,10 +7,10 @@ import type { RunTrace } from '../../contract/run-trace.ts'
 import { capitalize, plural } from '../../core/format.ts'
 import { formatSeconds } from '../../core/measurement.ts'
 import { formatWarning } from '../../core/warnings.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import type { RecordedRun } from './find-run.ts'
 import { collectFindings, type Fix, type RunFindings } from './run-findings.ts'
 import { buildTimeline, secondsUntilEnd, type TimelineEvent } from './run-timeline.ts'
+import { runName } from '../../results/run-name.ts'
 
 /**
  * A drill passes or fails. Any other run has `succeeded`, or is `degraded` if it completed with a warning or missed an

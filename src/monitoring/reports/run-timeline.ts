@@ -3,8 +3,8 @@ import type { TracedStep, TracedWait } from '../../contract/run-trace.ts'
 import { getStepTitle } from '../../contract/steps.ts'
 import type { RunView, StepStatus } from '../../contract/updates-and-signals.ts'
 import { capitalize } from '../../core/format.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import type { RecordedRun } from './find-run.ts'
+import { runName } from '../../results/run-name.ts'
 
 export interface TimelineEvent {
   /** The start of the event (ISO 8601). */

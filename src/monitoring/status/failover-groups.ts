@@ -5,7 +5,7 @@ import { listRunCommands } from '../../contract/run-commands.ts'
 import type { RunView } from '../../contract/updates-and-signals.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { describeSites, listSitesInState } from '../../failover/watch/observe.ts'
-import { formatConfirmCommand, summarizeDecision } from '../../temporal/runs/format-decision.ts'
+import { formatConfirmCommand, summarizeDecision } from '../../results/format-decision.ts'
 import { isRecentObservation } from '../../temporal/group-watch.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 

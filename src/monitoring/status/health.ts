@@ -13,7 +13,6 @@ import { acceptShrinkCommand, describeShrink, formatUndoCommand } from '../../co
 import { describeTakeover } from '../../core/records/takeovers.ts'
 import { listMissingObjectKeys } from '../../repository/catalog/layout.ts'
 import { describeDifferingWorker, SAME_CONFIG_ADVICE } from '../../temporal/applied-config.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import { SCHEDULE_PREFIX } from '../../temporal/schedules.ts'
 import { databaseReasons, dropReasons } from './database-reasons.ts'
 import { formatDiskProblem } from './disks.ts'
@@ -28,6 +27,7 @@ import { repositoryReasons } from './repository-reasons.ts'
 import { missingProgramReasons } from './missing-programs.ts'
 import { type Health, HEALTHS, REASONS } from './reason-codes.ts'
 import { CONFIG_SOURCE } from '../../config/lookup.ts'
+import { runName } from '../../results/run-name.ts'
 
 /** A problem that makes a source or the installation unhealthy. */
 export interface HealthReason {

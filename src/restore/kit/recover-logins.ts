@@ -6,7 +6,7 @@ import { HoldfastError, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
 import {
@@ -24,7 +24,7 @@ import { getSettingsPath, loadWithDatabases } from './recover-databases.ts'
 import type { RecoveredConfig } from './unpack.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
 import { listConfiguredServers, replaceServers } from '../../postgres/connection/conninfo.ts'
-import { readMemberships, readRoleAttributes } from '../../drivers/postgres-logical/load/roles-and-database.ts'
+import { readMemberships, readRoleAttributes } from '../../postgres/load/roles-and-database.ts'
 
 /** A database that was just restored. */
 interface LoginRecovery extends DriverContext {

@@ -8,13 +8,10 @@ import { resolveArgumentSecret } from '../../util/settings/secrets.ts'
 import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
-import { hasTable } from '../../drivers/postgres-logical/require-complete.ts'
-import {
-  describeMissingPasswords,
-  formatMissingPassword,
-} from '../../drivers/postgres-logical/load/roles-and-database.ts'
-import { identifyDatabase } from '../../drivers/postgres-logical/restore-target.ts'
+import { readRecordedSource } from '../../postgres/dump/database-info.ts'
+import { hasTable } from '../../postgres/restore/require-complete.ts'
+import { describeMissingPasswords, formatMissingPassword } from '../../postgres/load/roles-and-database.ts'
+import { identifyDatabase } from '../../postgres/restore/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
 import {
   formatConnection,
@@ -223,7 +220,7 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
   const { restored, logins, passwordNotes } = await withCreatedRoles(
     { folder: dirname(job.recovered.file), connection, wanted: roles },
     async (existingRoles) => ({
-      restored: await restoreDirectly(point, createServerSteps({ ...request, roles: job.roles, isEmpty: true })),
+      restored: await restoreDirectly(point, await createServerSteps({ ...request, roles: job.roles, isEmpty: true })),
       logins: await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts }),
       // The restore knows only the roles that it has created itself, and not those of an earlier attempt.
       passwordNotes: await describeMissingPasswords(

@@ -14,12 +14,12 @@ import { attributeWarnings, type Warning } from '../../core/warnings.ts'
 import { restoreFiles, type OfflineTarget } from '../download/plain-files.ts'
 import { formatCondition } from '../../driver-kit/confirm-in-place.ts'
 import type { DriverRestoreOptions, ReplayStopTarget } from '../../driver-kit/job.ts'
-import { logicalSource } from '../../drivers/postgres-logical/config.ts'
-import { driver as logicalDriver } from '../../drivers/postgres-logical/driver.ts'
+import { logicalSource } from '../../postgres/dump-config.ts'
 import { warnAboutMissingConfiguration } from '../../drivers/postgres-physical/external-configuration.ts'
 import { openSource, type Source } from '../../drivers/source.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
 import { restoreCluster, type OfflinePoint } from './pgbackrest-cluster.ts'
+import { loadDriver } from '../../drivers/registry.ts'
 
 /** A selected recovery point, ready to be read. */
 export interface OpenedPoint extends OfflinePoint {
@@ -66,21 +66,21 @@ export interface ServerRequest
  * machine. `check` throws CONFIRM_MISMATCH if the database exists and `confirm` is not its fingerprint, and
  * NOT_READY if the restore would empty unlogged tables that `acceptDifferences` does not name.
  */
-export function createServerSteps({
+export async function createServerSteps({
   source,
   connection,
   confirm: given,
   onLimit,
   isEmpty,
   ...options
-}: ServerRequest): DestinationSteps {
+}: ServerRequest): Promise<DestinationSteps> {
   // The load reads only settings that have defaults. The schema requires the other two.
   const config = logicalSource.parse({
     driver: 'postgres-logical',
     connection: options.server.name,
     repository: 'offline',
   })
-  const inPlace = openSource(logicalDriver(config), { source, config, connection, secret: resolveSecret })
+  const inPlace = openSource(await loadDriver(config), { source, config, connection, secret: resolveSecret })
     .inPlace as NonNullable<Source['inPlace']>
   const dir = nameScratchDir()
   let confirm = given ?? ''

@@ -14,7 +14,7 @@ import { type HoldfastError, errors } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { SqlFormat } from '../../core/points/sql-formats.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { toOtherDatabase } from '../../drivers/postgres-logical/restore-target.ts'
+import { toOtherDatabase } from '../../postgres/restore/restore-target.ts'
 import { queryValue, selectServer } from '../../postgres/connection/client.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
@@ -84,7 +84,9 @@ export async function restoreOffline(request: RestoreInput, options: OfflineOpti
   if (database) await queryValue(database.connection, 'select')
 
   const restore = async (point: OpenedPoint, target?: PitrTarget) => {
-    const steps = database ? createServerSteps(database) : createUnpackSteps({ into: resolve(into), format, target })
+    const steps = database
+      ? await createServerSteps(database)
+      : createUnpackSteps({ into: resolve(into), format, target })
     const restored = { ...(await restoreDirectly(point, steps)), id: point.manifest.id }
     if (steps.destination.kind !== 'in-place') return restored
 

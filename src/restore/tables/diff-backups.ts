@@ -10,14 +10,14 @@ import { HoldfastError, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { splitNames, unquoteKeywords } from '../../core/sql-lexer.ts'
 import type { RowFilter } from '../../driver-kit/job.ts'
-import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import {
   listUnsharedRanges,
   openStoredRows,
   type ReadablePoint,
   type TableRange,
-} from '../../drivers/postgres-logical/dump/stored-rows.ts'
-import { readEntries } from '../../drivers/postgres-logical/load/plan-load.ts'
+} from '../../postgres/dump/stored-rows.ts'
+import { readEntries } from '../../postgres/load/plan-load.ts'
 import { parseCopyTarget } from '../../postgres/backup/dump-toc.ts'
 import { type Client, queryColumn } from '../../postgres/connection/client.ts'
 import { generateTempName, withLiveSession } from '../../postgres/restore/restore-sessions.ts'
@@ -30,7 +30,7 @@ import {
   readRowFiles,
   subtractRows,
   type TableDifference,
-} from '../../drivers/postgres-logical/dump/diff-rows.ts'
+} from '../../postgres/dump/diff-rows.ts'
 import { hasInheritance } from './choose-strategy.ts'
 import { createTempTable, saveRows } from './row-files.ts'
 import type { TableRestoreScope } from './select-rows.ts'

@@ -3,7 +3,7 @@ import pg from 'pg'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { formatRowCount, plural, printable } from '../../core/format.ts'
 import type { TableState } from '../../core/points/table-history.ts'
-import type { ReadablePoint } from '../../drivers/postgres-logical/dump/stored-rows.ts'
+import type { ReadablePoint } from '../../postgres/dump/stored-rows.ts'
 import type { Client } from '../../postgres/connection/client.ts'
 import {
   buildRowTextSql,

@@ -9,7 +9,7 @@ import { errors, FALLBACK_ERROR_CODES, ignoreErrorCodes } from '../../core/error
 import { createOmissions } from '../../core/points/omissions.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
-import { readRecordedSource } from '../../drivers/postgres-logical/database-info.ts'
+import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
 import type { RepositoryDriver } from '../../monitoring/status/opened-services.ts'

@@ -4,7 +4,7 @@
  */
 import { z } from 'zod'
 import { quoteShellArg } from '../../core/shell.ts'
-import { formatConfirmCommand, formatDecision } from '../../temporal/runs/format-decision.ts'
+import { formatConfirmCommand, formatDecision } from '../../results/format-decision.ts'
 import { runPagePath } from '../../contract/urls.ts'
 import {
   type AddTool,

@@ -8,12 +8,12 @@ import type { AuditRecord } from '../../core/records/audit-record.ts'
 import { listAuditRecords, readChainedRecord } from '../../monitoring/status/audit-records.ts'
 import type { AuditEntry } from '../../repository/catalog/audit-log.ts'
 import { isManualRun } from '../../monitoring/status/failed-runs.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { reportPagePath } from '../../contract/urls.ts'
 import { badge, emptyState, notice, OUTCOME_BADGES, pageHeading, panel, renderTable } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { pageNumber, paginate, parseQuery, withQuery } from './lists.ts'
+import { runName } from '../../results/run-name.ts'
 
 const PAGE_SIZE = 25
 

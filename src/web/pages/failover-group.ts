@@ -3,7 +3,6 @@ import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { formatLocalTime } from '../../core/format.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import {
   describeObservedSites,
   type GroupOverview,
@@ -20,6 +19,7 @@ import { badge, card, emptyState, figureList, getHealthTone, notice, pageHeading
 import { renderPage, sendHtml } from './layout.ts'
 import { latestRunsPanel } from './runs.ts'
 import type { Health } from '../../monitoring/status/reason-codes.ts'
+import { runName } from '../../results/run-name.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are up, and nothing is lost'],

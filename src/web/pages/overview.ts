@@ -15,7 +15,6 @@ import {
 import { findKitReminder } from '../../monitoring/status/recovery-kit.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { runPagePath } from '../../contract/urls.ts'
@@ -46,6 +45,7 @@ import { runsPanel } from './runs.ts'
 import { siteLossPanel } from './site-loss.ts'
 import { HEALTHS } from '../../monitoring/status/reason-codes.ts'
 import { CONFIG_SOURCE } from '../../config/lookup.ts'
+import { runName } from '../../results/run-name.ts'
 
 /** The problems of at most this many sources are explained above the table. More sources than that get a filter. */
 const MAX_EXPLAINED = 6

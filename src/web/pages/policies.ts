@@ -12,7 +12,6 @@ import type { PointKind } from '../../core/points/ids.ts'
 import { type KeepRules, SAFETY_BACKUP_DAYS } from '../../core/retention/retention-policy.ts'
 import type { Calendar } from '../../core/time/schedule-calendar.ts'
 import { listScheduledSources } from '../../monitoring/status/schedule-health.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import { type DesiredSchedule, ignoreMissingSchedule, planSchedules } from '../../temporal/schedules.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole, type Principal } from '../roles.ts'
@@ -21,6 +20,7 @@ import { actionBar, badge, bulletList, emptyState, panel, renderTable, renderTim
 import { formDialog, inputField, postForm } from './forms.ts'
 import { parseQuery } from './lists.ts'
 import { KIND_LABELS } from './recovery-points.ts'
+import { runName } from '../../results/run-name.ts'
 
 const TIMEOUT_MS = 3_000
 

@@ -4,7 +4,7 @@ import type { PendingDecision } from '../../contract/decisions.ts'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { type RunView, UPDATES } from '../../contract/updates-and-signals.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
-import { formatLossHeading, listRequestFacts } from '../../temporal/runs/format-decision.ts'
+import { formatLossHeading, listRequestFacts } from '../../results/format-decision.ts'
 import { hasRole, roleToStart, type UpdateName } from '../roles.ts'
 import { runPagePath } from '../../contract/urls.ts'
 import {

@@ -10,7 +10,6 @@ import { formatLocalTime, formatTimeSpan } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { needsAbort } from '../../temporal/runs/control.ts'
 import { describeRunNow, type RunDescription } from '../../temporal/runs/describe.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { hasRole } from '../roles.ts'
 import { reportPagePath, runApiPath, runPagePath, temporalUiUrl } from '../../contract/urls.ts'
@@ -36,6 +35,7 @@ import { renderResult } from './run-result.ts'
 import { renderProgress, renderSteps } from './run-steps.ts'
 import { listTablesToCopyBack } from '../../contract/table-preview.ts'
 import { showRunTo } from '../run-rows.ts'
+import { runName } from '../../results/run-name.ts'
 
 /** Registers the route of a run's page. */
 export function addRunPage(server: FastifyInstance, { state, config, client }: WebContext): void {

@@ -9,7 +9,6 @@ import { formatTimeSpan } from '../../core/format.ts'
 import type { Overview } from '../../monitoring/status/health.ts'
 import { FREQUENT_TYPES, listRuns, typesQuery, VISIBLE_TYPES } from '../../monitoring/status/read-temporal.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
-import { runName } from '../../temporal/runs/format.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'
 import { runPagePath } from '../../contract/urls.ts'
@@ -17,6 +16,7 @@ import { badge, emptyState, OUTCOME_BADGES, pageHeading, panel, renderTable, ren
 import { selectField } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, nameSchema, pageNumber, pager, parseQuery, withQuery } from './lists.ts'
+import { runName } from '../../results/run-name.ts'
 
 const PAGE_SIZE = 25
 const MAX_RUNS_IN_PANEL = 8

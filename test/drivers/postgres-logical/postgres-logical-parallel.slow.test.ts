@@ -7,11 +7,7 @@ import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster, POSTGRES_BIN } from '../../../scripts/toolbox/postgres.ts'
 import type { LogicalSourceConfig } from '../../../src/config/schema.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
-import {
-  findSplitArchive,
-  type SplitArchive,
-  streamArchive,
-} from '../../../src/drivers/postgres-logical/dump/split-archive.ts'
+import { findSplitArchive, type SplitArchive, streamArchive } from '../../../src/postgres/dump/split-archive.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { failures, nextRequest, takePoint } from '../../conformance/driver.ts'

@@ -8,7 +8,7 @@ import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vites
 import { fillEventStore } from '../../../scripts/sources/event-store.ts'
 import { POSTGRES_BIN } from '../../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
-import { isInertDefinition } from '../../../src/drivers/postgres-logical/load/admin-statements.ts'
+import { isInertDefinition } from '../../../src/postgres/load/admin-statements.ts'
 import { runServiceChecks } from '../../../src/failover/checks/service-checks.ts'
 import { exportDatabase, type RowSink } from '../../../src/failover/lost-writes/rows.ts'
 import { queryRows, withClient } from '../../../src/postgres/connection/client.ts'

@@ -1,6 +1,6 @@
 import { expect, it } from 'vitest'
 import { findCoverageGaps } from '../../../src/config/database-coverage.ts'
-import { logicalSource } from '../../../src/drivers/postgres-logical/config.ts'
+import { logicalSource } from '../../../src/postgres/dump-config.ts'
 
 const PART = { schemas: ['app'] }
 

@@ -13,7 +13,7 @@ import { listRelations } from '../../../postgres/backup/table-selection.ts'
 import type { Command } from '../../../util/process/command.ts'
 import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
 import type { ProgramOutput } from '../../../util/process/read-output.ts'
-import type { ArchiveReader, DumpStats } from './measure-archive.ts'
+import type { ArchiveReader, DumpStats } from '../../../postgres/dump/measure-archive.ts'
 import type { PagePlan } from '../pages/plan-pages.ts'
 import {
   archiveCommand,
@@ -24,10 +24,10 @@ import {
   type RunningDump,
   selectStoreOptions,
   startArchiveDump,
-} from './pg-dump.ts'
-import { countAllowedReaders, MIN_PARALLEL_BYTES } from './parallel-limits.ts'
-import { hasExactPattern, isSelected, type SourceRelation } from './resolve-selection.ts'
-import { type StoredArchive, storeArchive } from './store-archive.ts'
+} from '../../../postgres/dump/pg-dump.ts'
+import { countAllowedReaders, MIN_PARALLEL_BYTES } from '../../../postgres/dump/parallel-limits.ts'
+import { hasExactPattern, isSelected, type SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
+import { type StoredArchive, storeArchive } from '../../../postgres/dump/store-archive.ts'
 import { withoutLockQueue } from './table-locks.ts'
 
 /** The tables whose rows one additional pg_dump reads. */

@@ -22,7 +22,7 @@ import {
 import { CATALOG_SETTINGS } from '../../../postgres/connection/session-settings.ts'
 import { watchWhile } from '../../../util/concurrency/wait.ts'
 import { asPolling } from '../../../util/concurrency/watchdog.ts'
-import { readColumns } from '../columns.ts'
+import { readColumns } from '../../../postgres/dump/columns.ts'
 
 /**
  * Signals that a definition changed between the snapshot and pg_dump's lock, so a new snapshot is needed. TRUNCATE and

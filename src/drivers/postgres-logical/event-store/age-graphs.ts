@@ -9,7 +9,7 @@ import { errors, messageOf } from '../../../core/errors.ts'
 import type { Inventory, Manifest } from '../../../core/records/schemas.ts'
 import { type Client, queryRows } from '../../../postgres/connection/client.ts'
 import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql/quote.ts'
-import { formatNames, type Lens, matchesTable } from './lenses.ts'
+import { formatNames, type Lens, matchesTable } from '../../../postgres/event-store/lenses.ts'
 
 /** A vertex label (`v`) or edge label (`e`). Its table is `graph.name`. */
 export interface GraphLabel {

@@ -9,11 +9,16 @@ import { withTablesOnly } from '../../../postgres/connection/session-settings.ts
 import type { BackupJob } from '../../../driver-kit/job.ts'
 import type { BackupOutput } from '../../../core/records/driver-results.ts'
 import { backUpDatabase } from '../backup.ts'
-import { type EventStoreConfig, listParts } from '../config.ts'
-import type { DumpPart } from '../dump/pg-dump.ts'
+import { type EventStoreConfig, listParts } from '../../../postgres/dump-config.ts'
+import type { DumpPart } from '../../../postgres/dump/pg-dump.ts'
 import { readGraphs } from './age-graphs.ts'
-import { findEventColumnProblems, requireNames } from './configured-names.ts'
-import { describeLog, readEventLog, readWatermarks, waitForSettledSequence } from './event-log.ts'
+import { findEventColumnProblems, requireNames } from '../../../postgres/event-store/configured-names.ts'
+import {
+  describeLog,
+  readEventLog,
+  readWatermarks,
+  waitForSettledSequence,
+} from '../../../postgres/event-store/event-log.ts'
 import {
   type CatalogTable,
   coversTable,
@@ -22,7 +27,7 @@ import {
   listCatalogTables,
   listLenses,
   toDumpPattern,
-} from './lenses.ts'
+} from '../../../postgres/event-store/lenses.ts'
 
 export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promise<BackupOutput> {
   const { events } = job.config

@@ -8,12 +8,12 @@ import { queryValue, withClient } from '../../../postgres/connection/client.ts'
 import { dropLogin, formatLoginName } from '../../../postgres/privileges/temporary-login.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../../driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../../driver-kit/job.ts'
-import type { EventStoreConfig } from '../config.ts'
-import { findLoadBinDir } from '../database-info.ts'
-import { databaseInPlace } from '../in-place.ts'
-import { stageDatabase } from '../stage-database.ts'
+import type { EventStoreConfig } from '../../../postgres/dump-config.ts'
+import { findLoadBinDir } from '../../../postgres/dump/database-info.ts'
+import { databaseInPlace } from '../../../postgres/restore/dump-in-place.ts'
+import { stageDatabase } from '../../../postgres/restore/stage-database.ts'
 import { createLabels } from './age-graphs.ts'
-import { readRecordedLog, readRecordedWatermark } from './event-log.ts'
+import { readRecordedLog, readRecordedWatermark } from '../../../postgres/event-store/event-log.ts'
 import {
   isAlreadyLoaded,
   type LensLoad,
@@ -25,7 +25,7 @@ import {
   type SelectedLens,
   selectLenses,
 } from './lens-load.ts'
-import { listCatalogTables, warnOfUncoveredTables } from './lenses.ts'
+import { listCatalogTables, warnOfUncoveredTables } from '../../../postgres/event-store/lenses.ts'
 import { describeRewind, requireRewindable, rewindToEvent } from './restore.ts'
 import { findOwnerForLogin, withTableWriter } from './table-writer.ts'
 import { listBaselineCommands, runCheckCommand } from './verify.ts'

@@ -10,7 +10,7 @@ import { RowDigest } from '../../../postgres/verify/row-digest.ts'
 import { quoteLiteral } from '../../../postgres/sql/quote.ts'
 import { IS_SAFE_TO_QUERY_SQL, isSafeToWriteSql } from '../../../postgres/privileges/user-code.ts'
 import type { DriverRestoreOptions, RestoreJob } from '../../../driver-kit/job.ts'
-import type { EventStoreConfig } from '../config.ts'
+import type { EventStoreConfig } from '../../../postgres/dump-config.ts'
 import { findMissingLabels, type GraphLabel } from './age-graphs.ts'
 import {
   findEventColumnProblems,
@@ -18,14 +18,14 @@ import {
   findPatternProblems,
   findProjectorProblems,
   requireNames,
-} from './configured-names.ts'
+} from '../../../postgres/event-store/configured-names.ts'
 import {
   listProjectors,
   listRecordedProjectors,
   readLogSize,
   readRecordedLog,
   readRecordedWatermark,
-} from './event-log.ts'
+} from '../../../postgres/event-store/event-log.ts'
 import {
   type CatalogTable,
   describeMissedPartitions,
@@ -36,9 +36,14 @@ import {
   listViewsToRefresh,
   matchesTable,
   splitTableName,
-} from './lenses.ts'
+} from '../../../postgres/event-store/lenses.ts'
 import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
-import { buildTriggerToggles, columnAsText, quoteEventNames, quoteQualifiedName } from './sql.ts'
+import {
+  buildTriggerToggles,
+  columnAsText,
+  quoteEventNames,
+  quoteQualifiedName,
+} from '../../../postgres/event-store/sql.ts'
 import { selectDigestMethod } from '../../../core/points/digest-methods.ts'
 import { splitNames, unquoteLiteral } from '../../../core/sql-lexer.ts'
 

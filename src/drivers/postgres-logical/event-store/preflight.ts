@@ -2,7 +2,7 @@
 import { type Client, withClient } from '../../../postgres/connection/client.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../../driver-kit/job.ts'
 import { adviceCheck, noteCheck, requiredCheck } from '../../../driver-kit/checks.ts'
-import type { EventsConfig, EventStoreConfig } from '../config.ts'
+import type { EventsConfig, EventStoreConfig } from '../../../postgres/dump-config.ts'
 import { preflightDatabase } from '../preflight.ts'
 import {
   findEventColumnProblems,
@@ -11,8 +11,8 @@ import {
   findProjectorProblems,
   listTableNames,
   NAMES_ADVICE,
-} from './configured-names.ts'
-import { findEventSequence, listProjectors } from './event-log.ts'
+} from '../../../postgres/event-store/configured-names.ts'
+import { findEventSequence, listProjectors } from '../../../postgres/event-store/event-log.ts'
 import {
   formatNames,
   listCatalogTables,
@@ -20,7 +20,7 @@ import {
   listLenses,
   listUncoveredTables,
   UNCOVERED_ADVICE,
-} from './lenses.ts'
+} from '../../../postgres/event-store/lenses.ts'
 
 export async function preflightEventStore(job: Job<EventStoreConfig>): Promise<PreflightResult> {
   const { events } = job.config

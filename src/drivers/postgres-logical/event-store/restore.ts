@@ -5,8 +5,8 @@ import type { Warning } from '../../../core/warnings.ts'
 import { type Client, withClient } from '../../../postgres/connection/client.ts'
 import { withUserSearchPath } from '../../../postgres/connection/session-settings.ts'
 import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../../driver-kit/job.ts'
-import type { EventsConfig, EventStoreConfig } from '../config.ts'
-import { restoreDatabase } from '../restore.ts'
+import type { EventsConfig, EventStoreConfig } from '../../../postgres/dump-config.ts'
+import { restoreDatabase } from '../../../postgres/restore/restore-dump.ts'
 import {
   findEventColumnProblems,
   findOverlapProblems,
@@ -14,8 +14,13 @@ import {
   findProjectorProblems,
   listTableNames,
   requireNames,
-} from './configured-names.ts'
-import { listRecordedProjectors, readLogSize, readRecordedLog, readRecordedWatermark } from './event-log.ts'
+} from '../../../postgres/event-store/configured-names.ts'
+import {
+  listRecordedProjectors,
+  readLogSize,
+  readRecordedLog,
+  readRecordedWatermark,
+} from '../../../postgres/event-store/event-log.ts'
 import {
   coversTable,
   listCatalogTables,
@@ -23,8 +28,8 @@ import {
   listViewsToRefresh,
   matchesTable,
   warnOfUncoveredTables,
-} from './lenses.ts'
-import { buildTriggerToggles, columnAsText, quoteEventNames } from './sql.ts'
+} from '../../../postgres/event-store/lenses.ts'
+import { buildTriggerToggles, columnAsText, quoteEventNames } from '../../../postgres/event-store/sql.ts'
 import { withTableWriter } from './table-writer.ts'
 import { checkInvariants } from './verify.ts'
 import { formatFailedCheck } from '../../../driver-kit/checks.ts'

@@ -11,10 +11,10 @@ import { withTablesOnly } from '../../../postgres/connection/session-settings.ts
 import { run } from '../../../util/process/run.ts'
 import type { VerifyJob } from '../../../driver-kit/job.ts'
 import { equalCheck, runCheck } from '../../../driver-kit/checks.ts'
-import type { EventsConfig, EventStoreConfig } from '../config.ts'
-import { verifyDatabase } from '../verify.ts'
-import { countEventsUpTo, readLogSize, readRecordedLog } from './event-log.ts'
-import { quoteEventNames } from './sql.ts'
+import type { EventsConfig, EventStoreConfig } from '../../../postgres/dump-config.ts'
+import { verifyDatabase } from '../../../postgres/verify/verify-dump.ts'
+import { countEventsUpTo, readLogSize, readRecordedLog } from '../../../postgres/event-store/event-log.ts'
+import { quoteEventNames } from '../../../postgres/event-store/sql.ts'
 
 export async function verifyEventStore(job: VerifyJob<EventStoreConfig>): Promise<VerificationCheck[]> {
   const { events } = job.config

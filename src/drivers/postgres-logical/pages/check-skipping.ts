@@ -3,7 +3,7 @@
  * from the page index. The checks do not rely on the scan that found the pages unchanged.
  */
 import { RowDigest } from '../../../postgres/verify/row-digest.ts'
-import type { SourceRelation } from '../dump/resolve-selection.ts'
+import type { SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
 import { BYTES, countRanges, type IndexedTable, ROWS, sumDigests, sumRanges } from './page-index.ts'
 import type { PageSession } from './page-session.ts'
 import { type RangeRun, selectRanges } from './scan-pages.ts'

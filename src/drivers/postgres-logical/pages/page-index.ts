@@ -6,7 +6,7 @@
 import type { PageViolation } from '../../../core/points/page-report.ts'
 import type { Artifact } from '../../../core/records/schemas.ts'
 import type { Attachment } from '../../../repository/delta/chunk-index.ts'
-import { findSplitArchive, type LocatedBlock } from '../dump/split-archive.ts'
+import { findSplitArchive, type LocatedBlock } from '../../../postgres/dump/split-archive.ts'
 
 /**
  * The numbers that the index has for each range, in this order. The digest is the sum of the rows' hashes, as in

@@ -13,10 +13,10 @@ import { type Client, closeSession, queryColumn, queryValue } from '../../../pos
 import { openReader } from '../../../postgres/backup/snapshot-readers.ts'
 import { quoteLiteral } from '../../../postgres/sql/quote.ts'
 import { isSafeToQuery } from '../../../postgres/privileges/user-code.ts'
-import type { DumpJob } from '../dump/pg-dump.ts'
-import type { SourceRelation } from '../dump/resolve-selection.ts'
+import type { DumpJob } from '../../../postgres/dump/pg-dump.ts'
+import type { SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
 import { lockWithoutWaiting } from '../dump/table-locks.ts'
-import { batchWholeLines } from '../dump/row-batches.ts'
+import { batchWholeLines } from '../../../postgres/dump/row-batches.ts'
 
 /** The reason for reading a table whole if the planner could run its owner's code. */
 export const USER_CODE_REASON = 'a query could run user-defined code'

@@ -6,9 +6,9 @@
 import { createSemaphore } from '../../../util/concurrency/semaphore.ts'
 import { messageOf } from '../../../core/errors.ts'
 import { isLoadedDirectly, isolateEntries, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
-import type { RowLog } from '../dump/cut-archive.ts'
-import type { ArchiveReader } from '../dump/measure-archive.ts'
-import type { ArchiveRecorder } from '../dump/store-archive.ts'
+import type { RowLog } from '../../../postgres/dump/cut-archive.ts'
+import type { ArchiveReader } from '../../../postgres/dump/measure-archive.ts'
+import type { ArchiveRecorder } from '../../../postgres/dump/store-archive.ts'
 import { type LargeTables, matchIndex, type PagedTable } from './conditions.ts'
 import {
   BYTES,

@@ -7,7 +7,7 @@
  * The user's table always has the alias `u`, and every other name is qualified, so that none of its columns can capture
  * a name of the query.
  */
-import type { SourceRelation } from '../dump/resolve-selection.ts'
+import type { SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
 import type { PageQuery, PageSession } from './page-session.ts'
 
 /** The ranges of a table's pages from `first` up to but excluding `end`. */

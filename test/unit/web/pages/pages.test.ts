@@ -3,7 +3,7 @@ import type { HistoryWindow } from '../../../../src/restore/history/recovery-his
 import type { PointSummary } from '../../../../src/core/records/schemas.ts'
 import type { RunDescription } from '../../../../src/temporal/runs/describe.ts'
 import type { LastSwitch } from '../../../../src/monitoring/status/failover-groups.ts'
-import { formatWorkflowResult } from '../../../../src/temporal/runs/format.ts'
+import { formatWorkflowResult } from '../../../../src/results/format-result.ts'
 import { requireHoldfastRun } from '../../../../src/temporal/runs/describe.ts'
 import { parseFormInput } from '../../../../src/web/pages/routes.ts'
 import { groupPage } from '../../../../src/web/pages/failover-group.ts'

@@ -5,8 +5,8 @@ import { formatRestoreLoginHint } from '../../../../src/core/shell.ts'
 import { runPage } from '../../../../src/web/pages/run.ts'
 import { type Principal, requireRoleToConfirm } from '../../../../src/web/roles.ts'
 import type { RunDescription } from '../../../../src/temporal/runs/describe.ts'
-import { formatDecision } from '../../../../src/temporal/runs/format-decision.ts'
-import { formatWorkflowResult } from '../../../../src/temporal/runs/format.ts'
+import { formatDecision } from '../../../../src/results/format-decision.ts'
+import { formatWorkflowResult } from '../../../../src/results/format-result.ts'
 
 const AT = '2026-03-10T12:00:00.000Z'
 const operator: Principal = { name: 'op', role: 'operator', by: 'token' }

@@ -1,0 +1,331 @@
+/** Formats the result of a run as lines for the terminal. The page shows them as its details. */
+import { formatWalReplay } from '../core/wal/wal-replay.ts'
+import { describeParents } from '../core/points/delta-policy.ts'
+import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../contract/failover.ts'
+import type { WorkflowType } from '../contract/inputs.ts'
+import type {
+  BackupResult,
+  CopyBackResult,
+  LostDependents,
+  PruneSummary,
+  RecoveryReport,
+  RestoreReport,
+  VerificationResult,
+  WorkflowResults,
+} from '../contract/results.ts'
+import {
+  formatBytes,
+  formatColumns,
+  formatDuration,
+  formatLocalTime,
+  formatShortList,
+  formatStopPosition,
+  plural,
+  printable,
+} from '../core/format.ts'
+import { formatMeasurement, type RecoveryMeasurement } from '../core/measurement.ts'
+import { omissionLines } from '../core/points/omissions.ts'
+import { formatConnectCommand, formatCopyBackCommand, formatRevertOptions } from '../core/shell.ts'
+import { formatWarning, type Warning } from '../core/warnings.ts'
+import { formatDrillReport } from './format-drill.ts'
+import { formatDifferences } from '../contract/warm-standby.ts'
+import {
+  describeUnknownRows,
+  hasPreview,
+  listPreviewRemarks,
+  listPreviewTriggers,
+  listTablesToCopyBack,
+  type SampleRows,
+  tabulatePreview,
+} from '../contract/table-preview.ts'
+import { describeCandidate, formatUndoCommand } from '../contract/undo.ts'
+import { formatRepositoryCheck } from '../contract/repository-check.ts'
+import {
+  describeCopiedObjects,
+  describeDestination,
+  describeStandbyUpdate,
+  type Lines,
+  summarizeResult,
+} from './summarize-result.ts'
+
+/** The lines that follow the summary of a result. */
+const RESULT_DETAILS: { [T in WorkflowType]?: (result: WorkflowResults[T]) => Lines } = {
+  recoverSite: ({ members }) =>
+    members.map(({ source, recoveryPoint, seconds, problem }) =>
+      problem ? undefined : `  ${source}  ${recoveryPoint} in ${seconds.toFixed(1)} s`,
+    ),
+  deleteRecoveryPoint: () => [],
+  discardInstance: () => [],
+  keepInstance: (result) => [formatDiscardHint(result)],
+  dropKeptDatabase: () => [],
+  failover: (report) => formatFailoverDetails(report),
+  failback: (report) => formatFailbackDetails(report),
+  rebuildStandby: (report) => formatStandbyDetails(report),
+}
+
+/** The results that have a layout of their own, such as a preview with its table and its commands. */
+const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) => Lines } = {
+  backup: formatBackupResult,
+  verifyRestore: formatVerificationResult,
+  restore: formatRestoreReport,
+  pointInTimeRecovery: formatRestoreReport,
+  copyBack: (result) => [
+    ...formatCopyBackResult(result),
+    result.isInstanceRemoved ? `removed the restored instance ${result.instance}` : formatDiscardHint(result),
+  ],
+  checkRepository: ({ repositories, warnings }) => [
+    ...repositories.flatMap(formatRepositoryCheck),
+    ...formatWarnings(warnings),
+  ],
+  updateWarmStandby: (update) => [
+    describeStandbyUpdate(update),
+    `  all rows last matched the backup at ${formatLocalTime(update.comparedAt, 'seconds')}`,
+    ...[...new Set([...update.notes, ...formatDifferences(update)])].map((note) => `  ${note}`),
+    ...formatWarnings(update.warnings),
+  ],
+  promoteWarmStandby: ({ address, recoveryPoint, notes, warnings }) => [
+    `promoted ${address}, with the data of ${recoveryPoint}`,
+    ...notes.map((note) => `  ${note}`),
+    ...formatWarnings(warnings),
+  ],
+  drill: formatDrillReport,
+}
+
+/**
+ * Formats the result of a run. Returns an empty list if the result is undefined or the workflow type has no formatter.
+ */
+export function formatWorkflowResult(type: string, result: unknown): string[] {
+  const format = findFormatter(type as WorkflowType)
+  if (result === undefined || !format) return []
+  const { measurement, target, tables, undo } = result as Partial<RestoreReport> & { measurement?: RecoveryMeasurement }
+  const isCopy = type === 'pointInTimeRecovery' || (type === 'restore' && target !== 'in-place')
+  const measured = measurement ? formatMeasurement(measurement, isCopy) : []
+  const lines = format(result).filter((line) => line !== undefined)
+  if (!isCopy || !tables?.some(hasPreview)) return [...lines, ...measured]
+
+  // A preview ends with its command. Its duration matters only if it has an objective.
+  return lines.toSpliced(1, 0, ...measured.slice(measurement?.rto.objectiveSeconds === undefined ? 1 : 0, undo ? 1 : 2))
+}
+
+function findFormatter(type: WorkflowType): ((result: unknown) => Lines) | undefined {
+  const formatDetails = RESULT_DETAILS[type]
+  if (!formatDetails) return RESULT_FORMATTERS[type] as ((result: unknown) => Lines) | undefined
+  return (result) => {
+    const { sentence, warnings } = summarizeResult(type, result)
+    return [sentence, ...warnings.map((warning) => `warning: ${warning}`), ...formatDetails(result as never)]
+  }
+}
+
+/** Formats one line per warning. */
+export const formatWarnings = (warnings: readonly Warning[] = []): string[] =>
+  warnings.map((warning) => `warning: ${formatWarning(warning)}`)
+
+function formatBackupResult(result: BackupResult): Lines {
+  const {
+    id,
+    storedBytes,
+    seconds,
+    warnings,
+    omissions,
+    notes = [],
+    verification,
+    replicas = [],
+    pruned,
+    repository,
+    storedIn = [],
+  } = result
+  const delta = describeParents(result.parents)
+  return [
+    `Recovery point ${id}${repository ? ` in ${repository}` : ''}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}${delta ? `, as a ${delta}` : ''}`,
+    ...storedIn.map((other) => (other.id === id ? undefined : `Recovery point ${other.id} in ${other.repository}`)),
+    ...formatWarnings(warnings),
+    ...omissionLines(omissions),
+    ...notes.map((note) => `note: ${note}`),
+    verification && `Verification (${verification.depth}): ${verification.ok ? 'passed' : 'FAILED'}`,
+    replicas.length > 0 ? `Replicated to ${replicas.join(', ')}` : undefined,
+    ...formatPruned(pruned),
+  ]
+}
+
+/** Returns one line per deleted recovery point, and one for the deleted WAL segments. */
+export function formatPruned(pruned: readonly PruneSummary[] = []): string[] {
+  return pruned.flatMap(({ repository, recoveryPoints, unlisted, segments }) => {
+    const location = repository === undefined ? '' : ` in ${repository}`
+    const lines = recoveryPoints.map(({ id, reason }) => `Pruned ${id}${location}: ${reason}`)
+    if (unlisted) lines.push(`Pruned ${plural(unlisted, 'more recovery point')}${location}`)
+    return segments > 0 ? [...lines, `Pruned ${plural(segments, 'WAL segment')}${location}`] : lines
+  })
+}
+
+function formatVerificationResult(result: VerificationResult): string[] {
+  const { id, repository, depth, passed, checks, seconds, failures = [], notes = [], warnings } = result
+  const action = depth === 'list' || depth === 'read' ? 'was checked without a restore' : 'was restored and compared'
+  return [
+    `${id}${repository ? ` in ${repository}` : ''} ${action}: ${passed} of ${checks} checks passed, in ${formatDuration(seconds)} (${depth})`,
+    ...failures.map((failure) => `FAILED ${failure}`),
+    ...(result.walReplay ? [formatWalReplay(result.walReplay)] : []),
+    ...notes.map((note) => `note: ${note}`),
+    ...formatWarnings(warnings),
+  ]
+}
+
+/** Formats the report of a restore or of a point-in-time recovery. */
+function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
+  const { repository, warnings, host, connection, connect, undo, notes = [] } = report
+  const isRecovery = 'base' in report
+  const heading = [
+    isRecovery
+      ? `recovered from ${report.base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(report.stoppedAt)} in ${report.seconds.toFixed(1)} s`
+      : `restored ${undo ? `the state before transaction ${undo.xid}` : report.id} ${repository ? `from ${repository} ` : ''}${describeDestination(report)}`,
+    ...formatWarnings(warnings),
+    connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
+    report.partialTables &&
+      `the instance has only a part of ${formatShortList(report.partialTables)}; to query all rows, add --all-rows`,
+  ]
+  const mistake = undo ? ['', `${describeCandidate(undo)}.`] : []
+  if (report.tables?.some(hasPreview))
+    return [...heading, formatDiscardHint(report), ...mistake, ...notes, '', ...formatPreview(report)]
+  return [
+    ...heading,
+    ...formatRestoredTables(report),
+    isRecovery ? undefined : report.safetyBackup && `safety backup ${report.safetyBackup}`,
+    isRecovery ? undefined : formatClosingBackup(report),
+    ...notes,
+    formatKeepHint(report),
+    isRecovery || report.target === 'new-instance' ? formatDiscardHint(report) : undefined,
+  ]
+}
+
+/** Lists the tables of an instance for which the user has requested no preview. */
+function formatRestoredTables({ source, instance, tables = [] }: RestoreReport | RecoveryReport): string[] {
+  if (tables.length === 0) return []
+  return [
+    ...tables.map(({ name, rows }) => `${name}: ${plural(rows, 'row')}`),
+    'the live database was not changed',
+    `to copy back: ${formatCopyBackCommand(source, instance, ['NAME'])}`,
+  ]
+}
+
+/** Formats the preview of a copy-back. One command covers all tables, so that they are copied in one transaction. */
+function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: SampleRows[] }): Lines {
+  const { source, instance, tables = [], dependents, revert, undo, samples = [] } = report
+  const offered = listTablesToCopyBack(tables)
+  const options = dependents ? ['--with-dependents'] : formatRevertOptions(revert)
+  const triggers = listPreviewTriggers(tables).join(', ')
+  const hasEdits = !revert && (undo ? undo.updated > 0 : tables.some(({ counts }) => counts?.edited))
+  const reverts =
+    undo?.changed?.map(({ table, columns }) =>
+      formatUndoCommand({ source, tables: [table], revert: columns }, undo.xid),
+    ) ?? []
+  const nothing = hasEdits
+    ? 'no requested row is missing. To put the old values of edited rows back, add --revert COLUMN'
+    : `nothing to copy back: no requested ${revert ? 'value can be reverted' : undo ? 'row that the transaction deleted is missing' : 'row differs from the live table'}`
+  return [
+    ...formatColumns(tabulatePreview(tables, report)),
+    ...describeUnknownRows(report, offered.length === 0),
+    ...listPreviewRemarks(tables),
+    triggers ? `These triggers fire, unless you add --no-triggers: ${triggers}` : undefined,
+    ...formatDependents(report),
+    ...samples.flatMap(({ table, columns, rows }) => [
+      '',
+      `sample of ${printable(table)}:`,
+      ...formatColumns([columns, ...rows]).map((line) => `  ${line}`),
+    ]),
+    '',
+    offered.length + reverts.length > 0 ? 'the live database was not changed' : nothing,
+    ...reverts.map((command) => `to put the old values back: ${command}`),
+    offered.length > 0 ? `to copy back: ${formatCopyBackCommand(source, instance, offered, ...options)}` : undefined,
+  ]
+}
+
+const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): string[] =>
+  dependentsSql === undefined
+    ? []
+    : [
+        `the live database lacks ${plural(dependents.length, 'dependent object')}:`,
+        dependentsSql.replace(/^(?=.)/gm, '  '),
+      ]
+
+/** Formats the result of copying restored tables into the live database. */
+export function formatCopyBackResult(result: CopyBackResult): Lines {
+  const { source, instance, tables, relatedTables, dependents, warnings } = result
+  const names = tables.map(({ name }) => name)
+  return [
+    ...describeCopiedObjects(result),
+    ...describeUnknownRows(result),
+    ...formatWarnings(warnings),
+    result.safetyBackup && `safety backup ${result.safetyBackup}`,
+    formatClosingBackup(result),
+    ...(result.notes ?? []),
+    ...formatDependents(result),
+    relatedTables && `to copy back the related rows: ${formatCopyBackCommand(source, instance, relatedTables)}`,
+    dependents && names.length > 0
+      ? `to create them: ${formatCopyBackCommand(source, instance, names, '--only-dependents')}`
+      : undefined,
+  ]
+}
+
+const formatClosingBackup = ({ closingBackup }: { closingBackup?: string }): string | undefined =>
+  closingBackup && `the repaired data is backed up in ${closingBackup}`
+
+/** Returns the hint for removing a restored instance. */
+export const formatDiscardHint = ({ source, instance }: { source: string; instance: string }): string =>
+  `to remove the restored instance: holdfast instance discard ${source} ${instance}`
+
+const formatKeepHint = ({
+  source,
+  instance,
+  expiresAt,
+  destination,
+}: RestoreReport | RecoveryReport): string | undefined =>
+  expiresAt && !destination
+    ? `it expires at ${expiresAt}; to keep it: holdfast instance keep ${source} ${instance}`
+    : undefined
+
+/**
+ * Returns ` on <host>`, or an empty string. Restored instances listen only on a Unix socket, so the user needs the host
+ * name.
+ */
+export const formatHostSuffix = (host: string | undefined) => (host === undefined ? '' : ` on ${host}`)
+
+const formatRebuildMethod = ({
+  method,
+  methodReason,
+  seconds,
+}: Pick<StandbyReport, 'method' | 'methodReason' | 'seconds'>): string =>
+  `rebuilt by ${method}${methodReason ? ` (${methodReason})` : ''}, in ${seconds.toFixed(1)} s`
+
+const formatOldDataDir = (site: string, kept: string | undefined): string | undefined =>
+  kept && `the old data of ${site} is kept in ${kept}: delete it when it is no longer needed`
+
+/** Lists what the lost writes have changed, and the objects that have their rows. */
+const formatLostWrites = ({ tables, exported }: LostWrites): string[] => [
+  ...tables.map(({ name, rows, deletes }) => `lost in ${name}: ${plural(rows, 'row')}, ${plural(deletes, 'delete')}`),
+  ...exported.map((key) => `exported ${key}`),
+]
+
+function formatFailoverDetails({ to, phases, fenceVerified, loss, protection }: FailoverReport): Lines {
+  return [
+    Object.entries(phases)
+      .map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
+      .join(', '),
+    fenceVerified ? 'The old primary is fenced' : undefined,
+    // Any other loss is among the warnings.
+    loss.isZero ? `Loss: ${loss.text}` : undefined,
+    protection?.backup && `Backup of ${to}: ${protection.backup}`,
+  ]
+}
+
+const formatStandbyDetails = (report: StandbyReport): Lines => [
+  report.method === 'none' ? 'there was nothing to do' : formatRebuildMethod(report),
+  ...formatLostWrites(report.lostWrites),
+  formatOldDataDir(report.standby, report.keptDataDir),
+]
+
+const formatFailbackDetails = (report: FailbackReport): Lines => [
+  formatRebuildMethod(report),
+  ...formatLostWrites(report.lostWrites),
+  formatOldDataDir(report.to, report.keptDataDir),
+  report.backup && `backup ${report.backup}`,
+  ...formatMeasurement(report.switch.measurement),
+]

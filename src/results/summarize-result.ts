@@ -1,0 +1,221 @@
+/** Describes the result of a run once, as a sentence and its problems, for the terminal, the page and the report. */
+import { listDrillProblems } from '../contract/drills.ts'
+import type { LostWrites, SwitchReport } from '../contract/failover.ts'
+import type { WorkflowType } from '../contract/inputs.ts'
+import type { CopyBackResult, RecoveryReport, RestoreReport, WorkflowResults } from '../contract/results.ts'
+import type { RunCompletion } from '../contract/updates-and-signals.ts'
+import {
+  formatRowCount,
+  formatBytes,
+  formatLocalTime,
+  formatShortList,
+  formatStopPosition,
+  plural,
+  capitalize,
+} from '../core/format.ts'
+import { formatMeasurement, type RecoveryMeasurement } from '../core/measurement.ts'
+import { omissionWarnings } from '../core/points/omissions.ts'
+import { formatWarning, type Warning } from '../core/warnings.ts'
+import { formatRepositoryCheck } from '../contract/repository-check.ts'
+import type { WarmStandbyUpdate } from '../contract/warm-standby.ts'
+
+/** Lines of output. Undefined entries are skipped. */
+export type Lines = (string | undefined)[]
+
+/**
+ * The sentence about a result, without a full stop, followed by the problems that the result's `warnings` field does
+ * not have.
+ */
+type ResultSummary = [sentence: string, ...problems: Lines]
+
+const sum = (numbers: number[]): number => numbers.reduce((total, number) => total + number, 0)
+const countPoints = (count: number): string => plural(count, 'recovery point')
+
+const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSummary } = {
+  backup: ({ id, storedBytes, verification, omissions }) => [
+    `The recovery point ${id} (${formatBytes(storedBytes)}) is stored${verification?.ok ? `, and has passed its verification (${verification.depth})` : ''}`,
+    verification?.ok === false ? 'Its verification has failed' : undefined,
+    ...omissionWarnings(omissions).map(formatWarning),
+  ],
+  backupWhenDue: ({ due, detail }) => [`${due ? 'A' : 'No'} backup was due: ${detail}`],
+  backupSet: ({ id, members }) => [
+    `The recovery set ${id} has ${countMembers(members)}`,
+    ...listMemberProblems(members),
+  ],
+  verifyRestore: ({ id, passed, checks, depth, failures = [] }) => [
+    `The recovery point ${id} has passed ${passed} of ${plural(checks, 'check')} (${depth})`,
+    ...failures,
+  ],
+  restore: (report) => [
+    describeTables(report) ?? `The recovery point ${report.id} was restored ${describeDestination(report)}`,
+  ],
+  pointInTimeRecovery: (report) => [
+    describeTables(report) ??
+      `A new instance was recovered to ${report.stoppedAt.time ? formatLocalTime(report.stoppedAt.time, 'seconds') : formatStopPosition(report.stoppedAt)}`,
+  ],
+  copyBack: (result) => [`The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`],
+  recoverSite: ({ recoverySet, members }) => [
+    `${recoverySet} was restored for ${countMembers(members)}`,
+    ...listMemberProblems(members),
+  ],
+  rebuildProjection: ({ projection }) => [`The application has accepted the request to rebuild ${projection}`],
+  migrate: ({ source, schemaVersion, recoveryPoint }) => [
+    `${source} was migrated to ${schemaVersion}, after the backup ${recoveryPoint}`,
+  ],
+  discardInstance: ({ discarded }) => [`The instance ${discarded} was removed`],
+  keepInstance: ({ instance }) => [`The instance ${instance} no longer expires`],
+  dropKeptDatabase: ({ database }) => [`The database ${database} was dropped`],
+  updateWarmStandby: (update) => [capitalize(describeStandbyUpdate(update))],
+  promoteWarmStandby: ({ database, server, recoveryPoint }) => [
+    `${database} on ${server} is open, with the data of ${recoveryPoint}`,
+  ],
+  failover: (report) => [`${report.to} is the primary of ${report.group}`, ...listSwitchProblems(report)],
+  failback: (report) => [
+    `${report.to} is the primary of ${report.group} again`,
+    ...listLostWrites(report.lostWrites),
+    ...listSwitchProblems(report.switch),
+  ],
+  rebuildStandby: ({ standby, primary, method, lostWrites }) => [
+    `${standby} streams from ${primary}`,
+    ...(method === 'none' ? [] : listLostWrites(lostWrites)),
+  ],
+  evaluateReadiness: ({ group, ready, checks }) => [
+    `${group} is ${ready ? '' : 'not '}ready for a failover`,
+    ...checks.flatMap(({ ok, name, detail }) => (ok ? [] : `${name}: ${detail}`)),
+  ],
+  drill: (report) => [report.summary, ...listDrillProblems(report)],
+  replicate: ({ replicas }) => [`Replicated ${countPoints(sum(replicas.map(({ replicated }) => replicated.length)))}`],
+  retention: (reports) => [
+    `Retention keeps ${countPoints(sum(reports.map(({ keep }) => keep.length)))}, and found ${sum(reports.map((report) => report.delete.length))} expired`,
+    ...reports.flatMap(listRetentionProblems),
+  ],
+  deleteRecoveryPoint(report) {
+    const problems = listRetentionProblems(report).filter(Boolean)
+    return [
+      problems.length > 0
+        ? 'The deletion is incomplete'
+        : `Deleted ${formatShortList(report.delete.map(({ id }) => id))}`,
+      ...problems,
+    ]
+  },
+  holdRecoveryPoint: ({ recoveryPoint, held }) => [
+    `The recovery point ${recoveryPoint} is ${held ? 'on hold' : 'released'}`,
+  ],
+  importBackups: ({ imported, dryRun, skipped }) => [
+    `${dryRun ? 'Would import' : 'Imported'} ${plural(imported.length, 'backup')}`,
+    ...skipped.map(({ from, reason, damaged }) => (damaged ? `${from}: ${reason}` : undefined)),
+    ...imported.flatMap(({ from, warnings }) => warnings.map((warning) => `${from}: ${formatWarning(warning)}`)),
+  ],
+  rotateKeys: ({ sources }) => [
+    `The key rotation covers ${countPoints(sum(sources.map(({ rotated }) => rotated)))}`,
+    ...sources.flatMap(({ source, problems }) => problems.map(({ id, message }) => `${source} ${id}: ${message}`)),
+  ],
+  checkKeys: ({ sources }) => [
+    `A recovery point was decrypted for ${sources.filter(({ point }) => point).length} of ${plural(sources.length, 'source')}`,
+  ],
+  checkRepository: ({ repositories }) => [
+    `The check of ${repositories.map(({ repository }) => repository).join(', ')} is complete`,
+    ...repositories.flatMap(formatRepositoryCheck),
+  ],
+  notify: () => ['The incidents were checked'],
+  walSwitch: ({ segment }) => [`The WAL segment ${segment} was ended`],
+}
+
+type Members = readonly { source: string; problem?: string }[]
+const listMemberProblems = (members: Members): Lines =>
+  members.map(({ source, problem }) => problem && `${source}: ${problem}`)
+const countMembers = (members: Members): string =>
+  `${members.filter(({ problem }) => !problem).length} of ${plural(members.length, 'source')}`
+
+const describeTables = ({ tables = [] }: RestoreReport | RecoveryReport): string | undefined =>
+  tables.length === 0
+    ? undefined
+    : `A new instance has ${formatShortList(tables.map(({ name }) => name))}, and the live database has not changed`
+
+const listSwitchProblems = ({ loss, fenceVerified, fence, notes = [] }: SwitchReport): Lines => [
+  loss.isZero ? undefined : `Loss: ${loss.text}`,
+  fenceVerified ? undefined : `The old primary is fenced according to ${fence.attestedBy}; Holdfast could not check it`,
+  ...notes,
+]
+
+function listLostWrites({ known, transactions, reason, warnings = [] }: LostWrites): Lines {
+  if (!known) return [`The lost writes could not be determined: ${reason}`]
+  const lost = transactions > 0 ? `${plural(transactions, 'transaction')} existed only on the old primary` : undefined
+  return [lost, ...warnings.map((warning) => `Not exported: ${formatWarning(warning)}`)]
+}
+
+function listRetentionProblems(report: WorkflowResults['retention'][number]): Lines {
+  const { locked, held, withDependents = [], failed = [], suspended, archive, transitioned } = report
+  return [
+    ...locked.map((id) => `${id} was not deleted completely, because of an object lock`),
+    ...held.map((id) => `${id} was not deleted, because it is on hold`),
+    ...withDependents.map(({ id }) => `${id} was not deleted, because other backups need it`),
+    ...failed.map((id) => `Nothing is pruned, because ${id} has failed its verification`),
+    suspended,
+    report.unlisted?.locked ? `${report.unlisted.locked} more were not deleted, because of an object lock` : undefined,
+    archive?.unhealthy && archive.skipReason,
+    transitioned?.mismatched && `${transitioned.mismatched.first} does not match its manifest`,
+  ]
+}
+
+/** Returns the sentence about a result, without a full stop. It reads only the result's main fields. */
+export const describeResult = (type: WorkflowType, result: object): string => SUMMARIES[type](result as never)[0]
+
+/** The fields that the results of several workflows share. */
+type SharedFields = Partial<
+  RunCompletion & { warnings: Warning[]; guaranteesLost: string[]; measurement: RecoveryMeasurement }
+>
+
+/** Returns the sentence about a result, and all of its warnings. */
+export function summarizeResult(type: WorkflowType, result: unknown): { sentence: string; warnings: string[] } {
+  const [sentence, ...problems] = SUMMARIES[type](result as never)
+  const { warnings = [], guaranteesLost = [], measurement, recordMissing } = result as SharedFields
+  const missed =
+    measurement &&
+    formatMeasurement(measurement).filter((_, at) => [measurement.rto, measurement.rpo][at]?.met === false)
+  const all = [
+    ...problems,
+    ...warnings.map(formatWarning),
+    ...guaranteesLost.map((guarantee) => `Guarantee lost: ${guarantee}`),
+    ...(missed ?? []),
+    recordMissing && `The audit record is delayed until a repository accepts it: ${recordMissing}`,
+  ]
+  return { sentence, warnings: [...new Set(all.flatMap((line) => line || []))] }
+}
+
+/** Says in one sentence what an update did to a warm standby. */
+export function describeStandbyUpdate({
+  server,
+  recoveryPoint,
+  method,
+  reason,
+  deleted = 0,
+  inserted = 0,
+  seconds,
+}: WarmStandbyUpdate): string {
+  const changes = {
+    none: 'no backup had to be applied',
+    difference: `${formatRowCount(deleted)} deleted and ${formatRowCount(inserted)} inserted`,
+    rebuild: `rebuilt, because ${reason}`,
+  }
+  return `the warm standby on ${server} has ${recoveryPoint}: ${changes[method]} (${seconds.toFixed(1)} s)`
+}
+
+/**
+ * Says where a restore has put the data, such as `in place`. The terminal, the page and the report share this phrase.
+ */
+export function describeDestination({ target, database, server }: RestoreReport): string {
+  if (target === 'server') return `to ${database} on ${server}`
+  return target === 'in-place' ? 'in place' : 'to a new instance'
+}
+
+/** Returns one line for each table that a copy-back wrote and each dependent object that it created. */
+export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBackResult): string[] => [
+  ...tables.map(({ method, target, rows }) => {
+    if (method === 'revert') return `reverted ${plural(rows, 'row')} of ${target}`
+    return method === 'merge'
+      ? `inserted ${plural(rows, 'missing row')} into ${target}`
+      : `created ${target} with ${plural(rows, 'row')}`
+  }),
+  ...createdDependents.map((name) => `created the ${name}`),
+]
