@@ -11,11 +11,12 @@ const base = `${process.env['DOCS_BASE_PATH'] ?? ''}/`
 /** Builds the sidebar from docs/README.md: each heading is a group, and each list item that starts with a link to a page is an entry. */
 function readSidebar(): DefaultTheme.SidebarItem[] {
   const [, ...sections] = readFileSync(join(DOCS, 'README.md'), 'utf8').split(/^## /m)
-  return sections.map((section) => ({
+  const groups = sections.map((section) => ({
     text: section.slice(0, section.indexOf('\n')),
     collapsed: false,
     items: [...section.matchAll(/^- \[(.+?)\]\(([\w/-]+)\.md\)/gm)].map(([, text, page]) => ({ text, link: `/${page}` })),
   }))
+  return groups.filter(({ items }) => items.length > 0)
 }
 
 export default defineConfig({

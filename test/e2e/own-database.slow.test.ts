@@ -22,7 +22,7 @@ beforeAll(async () => {
   cluster = await createCluster({ dbname: 'orders' })
   await fillShop(cluster, 'orders')
   const sql = /```sql\n([\s\S]*?)```/.exec(await readFile(join(ROOT, 'README.md'), 'utf8'))?.[1] ?? ''
-  await cluster.query(sql, 'orders')
+  await cluster.query(sql, 'postgres')
   // docs/sources.md requires this setting for databases with large objects.
   await cluster.query('alter role backup set lo_compat_privileges = on')
   const hba = ['local all all trust', 'host all postgres 127.0.0.0/8 trust', 'host all all 127.0.0.0/8 scram-sha-256']
