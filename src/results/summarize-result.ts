@@ -54,10 +54,7 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
       `A new instance was recovered to ${report.stoppedAt.time ? formatLocalTime(report.stoppedAt.time, 'seconds') : formatStopPosition(report.stoppedAt)}`,
   ],
   copyBack: (result) => [`The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`],
-  recoverSite: ({ recoverySet, members }) => [
-    `${recoverySet} was restored for ${countMembers(members)}`,
-    ...listMemberProblems(members),
-  ],
+  recoverSite: (result) => [describeSiteRecovery(result), ...listMemberProblems(result.members)],
   rebuildProjection: ({ projection }) => [`The application has accepted the request to rebuild ${projection}`],
   migrate: ({ source, schemaVersion, recoveryPoint }) => [
     `${source} was migrated to ${schemaVersion}, after the backup ${recoveryPoint}`,
@@ -69,9 +66,9 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   promoteWarmStandby: ({ database, server, recoveryPoint }) => [
     `${database} on ${server} is open, with the data of ${recoveryPoint}`,
   ],
-  failover: (report) => [`${report.to} is the primary of ${report.group}`, ...listSwitchProblems(report)],
+  failover: (report) => [describeFailover(report), ...listSwitchProblems(report)],
   failback: (report) => [
-    `${report.to} is the primary of ${report.group} again`,
+    describeFailback(report),
     ...listLostWrites(report.lostWrites),
     ...listSwitchProblems(report.switch),
   ],
@@ -158,8 +155,17 @@ function listRetentionProblems(report: WorkflowResults['retention'][number]): Li
   ]
 }
 
-/** Returns the sentence about a result, without a full stop. It reads only the result's main fields. */
-export const describeResult = (type: WorkflowType, result: object): string => SUMMARIES[type](result as never)[0]
+/** Says which site a failover has made the primary. */
+export const describeFailover = ({ to, group }: Pick<SwitchReport, 'to' | 'group'>): string =>
+  `${to} is the primary of ${group}`
+
+/** Says which site a failback has made the primary. */
+export const describeFailback = (report: Pick<SwitchReport, 'to' | 'group'>): string =>
+  `${describeFailover(report)} again`
+
+/** Says how many sources of a recovery set were restored. */
+export const describeSiteRecovery = ({ recoverySet, members }: { recoverySet: string; members: Members }): string =>
+  `${recoverySet} was restored for ${countMembers(members)}`
 
 /** The fields that the results of several workflows share. */
 type SharedFields = Partial<

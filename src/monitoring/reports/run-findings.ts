@@ -14,7 +14,12 @@ import type { RecoveryReport, RestoreReport, SiteRecoveryResult } from '../../co
 import { formatBytes, formatStopPosition, plural } from '../../core/format.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import type { RecordedRun } from './find-run.ts'
-import { describeResult, describeDestination } from '../../results/summarize-result.ts'
+import {
+  describeFailback,
+  describeFailover,
+  describeSiteRecovery,
+  describeDestination,
+} from '../../results/summarize-result.ts'
 
 /** A failed advisory check does not stop a failover. */
 export type ReportedCheck = CheckOutcome & { isAdvisory?: boolean }
@@ -40,10 +45,10 @@ export function collectFindings(run: RecordedRun): RunFindings {
   const { workflow, report, trace } = run
   const own: Partial<RunFindings> =
     workflow === 'drill'
-      ? describeDrill(report as Partial<DrillReport>)
+      ? collectDrillFindings(report as Partial<DrillReport>)
       : trace.failure
-        ? describeFailure(run)
-        : describeRecordedResult(run)
+        ? collectFailureFindings(run)
+        : collectResultFindings(run)
   const {
     summary = '',
     recoveries = [],
@@ -69,20 +74,20 @@ export function collectFindings(run: RecordedRun): RunFindings {
 }
 
 /** A drill that ended before any recovery shows its objectives as not measured, instead of omitting them. */
-function describeDrill(report: Partial<DrillReport>): Partial<RunFindings> {
+function collectDrillFindings(report: Partial<DrillReport>): Partial<RunFindings> {
   if (report.scope === 'tabletop' || report.recoveries?.length) return report
   return { ...report, recoveries: toRecoveries('drill', {}, 'no recovery completed') }
 }
 
-function describeRecordedResult({ workflow, report }: RecordedRun): Partial<RunFindings> {
-  if (workflow === 'failover') return describeFailover(report as FailoverReport)
-  if (workflow === 'failback') return describeFailback(report as FailbackReport)
-  if (workflow === 'restore') return describeRestore(report as RestoreReport)
-  if (workflow === 'pointInTimeRecovery') return describePointInTimeRecovery(report as RecoveryReport)
-  return describeSiteRecovery(report as SiteRecoveryResult)
+function collectResultFindings({ workflow, report }: RecordedRun): Partial<RunFindings> {
+  if (workflow === 'failover') return collectFailoverFindings(report as FailoverReport)
+  if (workflow === 'failback') return collectFailbackFindings(report as FailbackReport)
+  if (workflow === 'restore') return collectRestoreFindings(report as RestoreReport)
+  if (workflow === 'pointInTimeRecovery') return collectPointInTimeRecoveryFindings(report as RecoveryReport)
+  return collectSiteRecoveryFindings(report as SiteRecoveryResult)
 }
 
-function describeFailure({ workflow, trace }: RecordedRun): Partial<RunFindings> {
+function collectFailureFindings({ workflow, trace }: RecordedRun): Partial<RunFindings> {
   const name = workflow === 'failover' || workflow === 'failback' ? workflow : 'restore'
   const unchanged = name === 'restore' ? 'No live data was replaced.' : 'The standby was not promoted.'
   return {
@@ -159,7 +164,7 @@ function listSwitchChecks({ from, to, fence, firstWrite }: SwitchReport): CheckO
   ]
 }
 
-function describeFailover(report: FailoverReport): Partial<RunFindings> {
+function collectFailoverFindings(report: FailoverReport): Partial<RunFindings> {
   const { group, mode, from, guaranteesLost } = report
   const state = report.fence.verified
     ? 'is fenced, so'
@@ -169,7 +174,7 @@ function describeFailover(report: FailoverReport): Partial<RunFindings> {
     next: `holdfast standby rebuild ${group}`,
   }
   return {
-    summary: `${describeResult('failover', report)}. Before, it was ${from}.`,
+    summary: `${describeFailover(report)}. Before, it was ${from}.`,
     recoveries: toRecoveries('failover', report),
     checks: listSwitchChecks(report),
     followUps: [...listLostGuarantees(guaranteesLost), ...(mode === 'unplanned' ? [rebuild] : [])],
@@ -179,7 +184,7 @@ function describeFailover(report: FailoverReport): Partial<RunFindings> {
 const listLostGuarantees = (guarantees: string[]): Fix[] =>
   guarantees.map((text) => ({ problem: `A guarantee was given up at the step ${text}` }))
 
-function describeFailback(report: FailbackReport): Partial<RunFindings> {
+function collectFailbackFindings(report: FailbackReport): Partial<RunFindings> {
   const { from, to, method, streaming, lostWrites, keptDataDir, guaranteesLost } = report
   const { known, reason, transactions, tables, exported, warnings = [] } = lostWrites
   const counts = tables
@@ -197,7 +202,7 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
     next: 'delete it when it is no longer needed',
   }
   return {
-    summary: `${describeResult('failback', report)}. It was ${method === 'rewind' ? 'rewound' : 'cloned'}.`,
+    summary: `${describeFailback(report)}. It was ${method === 'rewind' ? 'rewound' : 'cloned'}.`,
     recoveries: toRecoveries('failback', report.switch),
     checks: [
       {
@@ -226,7 +231,7 @@ function describeFailback(report: FailbackReport): Partial<RunFindings> {
 const NOT_COMPARED =
   'A comparison of the restored contents with the source. Only a verification or a restore drill makes it.'
 
-function describeRestore(report: RestoreReport): Partial<RunFindings> {
+function collectRestoreFindings(report: RestoreReport): Partial<RunFindings> {
   const { source, id, target, bytes, host, safetyBackup, notes = [] } = report
   const isInPlace = target === 'in-place'
   const saved = safetyBackup ? ` The replaced data is in the recovery point ${safetyBackup}.` : ''
@@ -242,7 +247,7 @@ function describeRestore(report: RestoreReport): Partial<RunFindings> {
   }
 }
 
-function describePointInTimeRecovery(report: RecoveryReport): Partial<RunFindings> {
+function collectPointInTimeRecoveryFindings(report: RecoveryReport): Partial<RunFindings> {
   const { source, base, instance, target, stoppedAt, host, notes } = report
   const expected = Object.entries(target).map(([kind, value]) =>
     kind === 'endOfLog' ? 'the end of the archive' : `${kind} ${value}`,
@@ -264,10 +269,10 @@ function describePointInTimeRecovery(report: RecoveryReport): Partial<RunFinding
   }
 }
 
-function describeSiteRecovery(report: SiteRecoveryResult): Partial<RunFindings> {
+function collectSiteRecoveryFindings(report: SiteRecoveryResult): Partial<RunFindings> {
   const { members } = report
   return {
-    summary: `${describeResult('recoverSite', report)}.`,
+    summary: `${describeSiteRecovery(report)}.`,
     recoveries: toRecoveries('restore', report),
     checks: members.map(({ source, recoveryPoint, problem }) => ({
       name: `${source} is restored`,

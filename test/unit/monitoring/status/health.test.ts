@@ -429,8 +429,10 @@ it.each(CASES)(
     if (sourceHealth) {
       expect(status.text).toMatch(new RegExp(`^orders +${sourceHealth} `, 'im'))
       expect(metrics).toContain(`holdfast_source_health{source="orders"} ${HEALTH_VALUES[sourceHealth]}\n`)
-      for (const text of [html, await get('/sources/orders')])
-        expect(text).toContain(`${getHealthTone(sourceHealth)}">${HEALTH_LABELS[sourceHealth]}</b>`)
+      const label = overview.sources[0]?.dropped?.isAccepted
+        ? 'neutral">Dropped'
+        : `${getHealthTone(sourceHealth)}">${HEALTH_LABELS[sourceHealth]}`
+      for (const text of [html, await get('/sources/orders')]) expect(text).toContain(`${label}</b>`)
     }
     const { threads } = planNotifications({ overview, reasons: new Map() }, configOf(CHANNELS)).state
     expect(threads.map(({ title }) => title)).toEqual(overview.reasons.map(formatReasonTitle))

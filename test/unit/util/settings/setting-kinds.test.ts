@@ -51,6 +51,8 @@ function listTextSettings(
       }),
     )
   const { type } = schema._zod.def
+  // A value of any shape can be a text, or contain texts.
+  if (type === 'unknown') return [setting]
   if (!['string', 'number', 'boolean', 'enum', 'literal'].includes(type))
     throw new Error(`${setting.path} has the unsupported type ${type}`)
   return type === 'string' ? [setting] : []

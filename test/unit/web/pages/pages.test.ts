@@ -12,6 +12,7 @@ import { restorePage } from '../../../../src/web/pages/restore.ts'
 import { buildTableChoices } from '../../../../src/web/pages/restore-tables.ts'
 import { runPage } from '../../../../src/web/pages/run.ts'
 import { overviewOf } from '../../../support/notifications.ts'
+import { WORKFLOWS } from '../../../../src/contract/inputs.ts'
 
 const EVIL = '<img src=x onerror=alert(1)>'
 const AT = '2026-03-10T12:00:00.000Z'
@@ -131,7 +132,15 @@ describe('the restore page', () => {
     expect(parseFormInput('restore', { scope: 'server', server: 'staging', into })).toEqual({ server: 'staging', into })
   })
 
-  it.each(['[orders', '{"a":', '2026-13-45T10:00'])('refuses the malformed value %s as invalid input', (time) => {
+  it.each([
+    ['2026-13-45T10:00', 'is not a time'],
+    ['2026-03-10T09:30', 'in which time zone'],
+  ])('leaves the time %s to the workflow, which refuses it', (time, message) => {
+    const input = parseFormInput('pointInTimeRecovery', { source: 'orders', 'target.time': time })
+    expect(WORKFLOWS.pointInTimeRecovery.schema.safeParse(input).error?.message).toContain(message)
+  })
+
+  it.each(['[orders', '{"a":'])('refuses the malformed value %s as invalid input', (time) => {
     expect(() => parseFormInput('restore', { time })).toThrow(
       expect.objectContaining({ code: 'INPUT_INVALID', object: 'time' }),
     )
