@@ -29,7 +29,7 @@ export async function describeArchivedWal(
     if (!range) return `The archive has later WAL than ${to}, but only after a gap, so ${to} cannot catch up from it.`
 
     const lastCommit = (await readLastReplayedCommit(siteConnectionString(standby))) ?? 'its last replayed commit'
-    return `By itself, ${to} would lose the writes after ${lastCommit}. It first fetches ${formatBytes(Number(range.endLsn - own))} of WAL from the archive, which was last written at ${range.lastStoredAt}, and then loses only the writes that were not stored yet.`
+    return `By itself, ${to} would lose the writes after ${lastCommit}. It first fetches ${formatBytes(Number(range.endLsn - own))} of WAL from the archive, and then loses only the writes that the archive lacks. The last upload was at ${range.lastStoredAt}; if the receiver was behind, the last stored commit is older.`
   }
   return describe().catch(
     (error: unknown) => `The archive may have later WAL than ${to}, but cannot be read: ${messageOf(error)}.`,

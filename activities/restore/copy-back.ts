@@ -27,6 +27,7 @@ import { matchTables } from '../../src/core/points/table-history.ts'
 import { writeSamples } from '../../src/restore/tables/sample-file.ts'
 import { readReceiptXid } from '../../src/restore/tables/transaction.ts'
 import { getRowsDir } from './table-rows.ts'
+import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 
 /**
  * The JSON file that is stored with a restored database, for copying its tables to the live database later. `source`
@@ -127,6 +128,11 @@ async function openInstance(services: Services, input: CopyBackInput, context: A
   const dir = instanceDir(services, source, instance)
   const config = getSourceConfig(services.config, source)
   await requireNotStopped(dir)
+  if (!(await pathExists(dir)))
+    throw errors.notFound(`Cannot copy back from ${instance}: it does not exist, or was removed`, {
+      object: instance,
+      next: `another copy-back may have completed the repair. To see what is still missing: ${formatRestoreCommand({ source, recoveryPoint: 'latest', tables: input.tables })}`,
+    })
   const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
   if (metadata.source !== source)
     throw errors.inputInvalid(

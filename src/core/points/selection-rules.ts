@@ -113,13 +113,13 @@ export function selectDefaultPoint(
  * Returns the backups of one source as they were at `time` (ISO 8601): without the later ones, and without the later
  * repairs.
  */
-function listPointsAt(points: readonly PointSummary[], time: string): PointSummary[] {
+function listPointsAt(points: readonly PointSummary[], time: string, toleranceMs: number): PointSummary[] {
   if (isFutureDated({ createdAt: time }, Date.now()))
     throw errors.targetOutOfRange(`Cannot restore the state at ${time}: that time is in the future`, {
       object: time,
       next: 'check the time and its offset from UTC',
     })
-  const isPast = (at: string) => Date.parse(at) <= Date.parse(time)
+  const isPast = (at: string) => Date.parse(at) <= Date.parse(time) + toleranceMs
   const known = points.map((point) => ({ ...point, repairs: point.repairs?.filter(({ at }) => isPast(at)) }))
   const replaced = findReplacedPoints(known)
   return known
@@ -148,7 +148,10 @@ export function choosePointAt(
     return { id: requested, warnings: listPointWarnings(recovered, points), note }
   }
 
-  const earlier = listPointsAt(points, time)
+  // Holdfast prints the time of a backup in whole seconds, and that text must select the same backup.
+  const named = points.find(({ id }) => id === requested)
+  const isExact = time.includes('.') || (named && Date.parse(getDataTime(named)) <= Date.parse(time))
+  const earlier = listPointsAt(points, time, isExact ? 0 : 999)
   requireDefaultPoint(earlier)
   const choice = selectDefaultPoint(earlier)
   const point = points.find(({ id }) => id === choice?.id)
@@ -170,12 +173,15 @@ export function choosePointAt(
         next: 'name either the time or the recovery point',
       },
     )
-  const distance = formatTimeSpan(getDataTime(point), time)
+  const distance =
+    Date.parse(time) - Date.parse(getDataTime(point)) < 1000
+      ? `It has the data as of ${getDataTime(point)}`
+      : `It lacks the writes of the ${formatTimeSpan(getDataTime(point), time)} in between`
   const warnings = dedupeWarnings([...choice.warnings, ...listPointWarnings(point, points)])
   return {
     id: point.id,
     warnings,
-    note: `${point.id} is the newest backup at or before ${time}. It lacks the writes of the ${distance} in between`,
+    note: `${point.id} is the newest backup at or before ${time}. ${distance}`,
   }
 }
 

@@ -43,7 +43,7 @@ import {
   type TableRestoreScope,
 } from './select-rows.ts'
 import { describeMissingParents } from './related-tables.ts'
-import { fillKnownNames } from '../../core/shell.ts'
+import { fillKnownNames, formatTableRestoreCommand } from '../../core/shell.ts'
 
 type TablePreview = Omit<RestoredTable, 'copyBack'> & { changes: string[] }
 /** `source` is the name that advice uses. */
@@ -211,7 +211,7 @@ async function describePlan(
     return {
       changes: [
         `Copying it back creates ${plan.target} and does not change the live table, because ${plan.reason}`,
-      ].concat(plan.advice ?? []),
+      ].concat(describeCounting(scope, plan)),
       written: await listWritten(),
     }
   if (plan.way === 'recreate') {
@@ -245,6 +245,16 @@ async function describePlan(
   if (plan.key.length === 0 && !scope.undo && getCondition(scope, table).where !== undefined)
     changes.push('It has no unique key, so equal rows are counted, and a row that was edited counts as lost')
   return describeRows(sessions, plan, missing, { counts, changes, written: [{ table: table.name, from: missing }] })
+}
+
+/** Says how a table without a key gets its rows back. The command needs a dump, which is restored table by table. */
+function describeCounting(
+  { source, recoveryPoint, restoredTables }: PreviewScope,
+  { table, advice }: Extract<TableRestorePlan, { way: 'new table' }>,
+): string[] {
+  if (!advice) return []
+  if (!source || !recoveryPoint || !restoredTables) return [advice]
+  return [advice, `To do that: ${formatTableRestoreCommand(source, recoveryPoint, table.name)} --where true`]
 }
 
 /** Adds a sample and the constraints that could not be evaluated, or else the reason why the copy-back would fail. */
