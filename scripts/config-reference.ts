@@ -131,7 +131,7 @@ function referToRepeatedGroups(tables: Map<string, Table>): Map<string, Table> {
  * key, so that a row can say "required in `group`".
  */
 function collectRows(shape: JsonSchemaNode, path: string, required: boolean, group?: string): ReferenceRow[] {
-  // The settings of a database repeat those of its source.
+  // The settings of a database repeat the settings of its source.
   if (path.endsWith('allDatabases.settings')) return [buildRow(shape, path, required, group)]
   const variants = listVariants(shape)
   if (variants?.every(discriminatorLabel))

@@ -14,8 +14,8 @@ const ABSOLUTE_URL = /^[a-z][a-z\d+.-]*:/i
 const readProse = (file: string): string => readFileSync(file, 'utf8').replace(FENCED_BLOCK, '')
 
 /**
- * Returns the anchors that GitHub gives to the headings of a file. A repeated heading gets the suffix `-1`, `-2` and so
- * on.
+ * Returns the anchors that GitHub generates for the headings of a file. A repeated heading gets the suffix `-1`, `-2`
+ * and so on.
  */
 function listAnchors(file: string): Set<string> {
   const anchors = new Set<string>()

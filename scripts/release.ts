@@ -14,8 +14,8 @@ import { ARCHITECTURES, type Architecture, ROOT } from './package/libraries.ts'
 import { validateSbom } from './package/sbom.ts'
 
 /**
- * Writes the files of a release into `dir`, with `SHA256SUMS` in the format of `sha256sum`. Without `dpkg-deb`, there
- * are no Debian packages.
+ * Writes the files of a release into `dir`, with `SHA256SUMS` in the format of `sha256sum`. Without `dpkg-deb`, no
+ * Debian packages are built.
  *
  * @returns The paths of all files.
  * @throws If the SBOM does not match the CycloneDX schema.

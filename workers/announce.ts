@@ -33,7 +33,7 @@ export function listAnnouncements(
 /**
  * Tells the operators that `holdfast up` exits with an error, unless it has done so within the last hour. Never throws.
  *
- * @param report - Receives each failed delivery. If all fail, the next call tries again.
+ * @param report - Receives each failed delivery. If all fail, the next call retries.
  */
 export async function announceFailure(
   config: Config,

@@ -56,7 +56,7 @@ export async function listIgnoredVariables(config: Config): Promise<string[]> {
 }
 
 async function compareConnection(value: string, config: Config): Promise<string | undefined> {
-  // `init` replaces the database with each one that it finds.
+  // `init` replaces the database name with the name of each database that it finds.
   const { dbname, ...wanted } = parseAnyConnection(value)
   const connections = new Set(listSettings(config).flatMap((source) => getTraits(source).connection ?? []))
   const configured = await Array.fromAsync(connections, (connection) =>

@@ -113,8 +113,8 @@ function formatServer({ sites }: FailoverGroupConfig, site: string): string {
 }
 
 /**
- * Returns a task that signs the timeline on which the site accepts writes, whoever promoted it. It writes to each
- * repository once.
+ * Returns a task that signs the timeline on which the site accepts writes, regardless of who promoted it. It writes to
+ * each repository once.
  */
 function createPromotionRecorder({
   group,

@@ -47,7 +47,7 @@ async function findReasonToSkip(group: FailoverGroupConfig, name: string, host: 
   try {
     const location = await locateSite(...(await resolveSitePair(group, name, host)))
     if (location.place !== 'here') return location.reason
-    // Nobody has claimed that this machine is the site, so it could be a third machine.
+    // No explicit role says that this machine is the site, so it could be a third machine.
     return location.proof === 'elimination'
       ? `the server of ${name} does not answer, and this machine does not have its address`
       : undefined

@@ -175,7 +175,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
     })
   }
 
-  // After a long stop, Temporal may be too busy to answer. The periodic task below then tries again.
+  // After a long stop, Temporal may be too busy to answer. The periodic task below then retries.
   await bringIntoService().catch((error: unknown) => report(describeFailure('Cannot update the schedules yet', error)))
   signal.throwIfAborted()
   // The tasks below do not wait for this, because they report and repair a Temporal that is not in service.
@@ -349,7 +349,7 @@ function openPageContext(config: Config, uiUrl: string | undefined) {
 }
 
 /**
- * Tells the user what is missing if Temporal started empty although backups may exist. The result is stored in
+ * Reports the lost state to the user if Temporal started empty although backups may exist. The result is stored in
  * Temporal, so each new state is checked once, even if its first start was interrupted.
  */
 async function checkForLostState(

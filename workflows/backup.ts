@@ -409,7 +409,7 @@ async function applyRetention(run: Run, source: string, repository: string | und
 
 /** How long a scheduled backup waits for a worker with the applied configuration, as during a rolling restart. */
 const CONFIG_WAIT_MS = 30 * 60_000
-/** Longer than a worker keeps the configuration of an idle run, so that the next try gets a reloaded one. */
+/** Longer than a worker keeps the configuration of an idle run, so that the next attempt gets a reloaded one. */
 const CONFIG_RETRY_MS = 40_000
 
 /**

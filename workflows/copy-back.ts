@@ -50,7 +50,7 @@ export const copyBack = defineWorkflow('copyBack', {
     const closingBackup =
       result.isRepair && (await takeClosingBackup(run, source, `after the copy-back of ${formatShortList(tables)}`))
 
-    // An instance that stays expires later.
+    // An instance that is not removed here expires later.
     const remove = () =>
       cleanupWorker(host, { scheduleToCloseTimeout: '1m' }).removeUnusedInstance({ source, instance })
     const isInstanceRemoved = (result.isComplete && (await remove().catch(tolerate(() => false)))) || undefined

@@ -19,7 +19,7 @@ export const pointInTimeRecovery = defineWorkflow('pointInTimeRecovery', {
       executeRestore(run, toNewInstanceRequest(input)),
     )
 
-    // The activity fails unless the instance reports where replay stopped. Without WAL, the data is that of the backup.
+    // The activity fails unless the instance reports where replay stopped. Without WAL, the data is as of the backup.
     const {
       id: base,
       stoppedAt = { time: report.dataTime, paused: false },

@@ -4,7 +4,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
 
 /**
  * Asks an application to rebuild one of its projections (read models) from the stored events, and waits until the
- * rebuild is done. Ends as degraded if the configuration gives no way to observe that.
+ * rebuild is done. Ends as degraded if the configuration defines no way to observe that.
  *
  * @throws BUSY if another rebuild of this projection is running.
  */

@@ -120,7 +120,7 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
           // Another data worker may know the server.
           { object: slot, retryable: true, next: 'drop the slot, which keeps WAL up to max_slot_wal_keep_size' },
         )
-      // In a rehearsal with the recovery kit, the slot is that of the original installation.
+      // In a rehearsal with the recovery kit, the slot belongs to the original installation.
       if (getSourceConfig(services.config, source).awaitingRecovery) return
       const signal = AbortSignal.timeout(STALL_MS.first)
       await withClient(await services.liveConnection(source), { signal }, (client) => dropSlot(client, slot))
@@ -144,7 +144,7 @@ function requireStream({ config }: Services, { source, slot }: WalStream): void 
 
 /**
  * Returns true if the applied configuration names another server, whose archive must not get this one's WAL. Other
- * differences are no reason to lose WAL, and neither is a Temporal server that does not answer.
+ * differences do not justify losing WAL, and neither does a Temporal server that does not answer.
  */
 async function hasUnappliedServer({ client, listUnappliedParts }: Services, source: string): Promise<boolean> {
   if (!listUnappliedParts) return false
@@ -218,7 +218,7 @@ export async function openStreamedArchive({ config, store }: Pick<Services, 'con
 }
 
 /**
- * Probes the server until `signal` aborts, and starts a base backup if a replay needs one. It runs beside the
+ * Probes the server until `signal` aborts, and starts a base backup if a replay needs one. It runs independently of the
  * connection, so that it also works while the server is idle or refuses the receiver. Never throws.
  */
 async function watchServer(

@@ -200,7 +200,8 @@ const HOST_STEPS = {
    * arrives.
    *
    * @throws LAG_TOO_LARGE if the replay does not reach its end, unless `mayMiss` applies. The wait for `mustReach` ends
-   *   after `timeoutMs`, so that an operator can still roll back. The other waits go on while the standby catches up.
+   *   after `timeoutMs`, so that an operator can still roll back. The other waits continue while the standby catches
+   *   up.
    */
   async awaitReplay({ site }: SiteJob, { mustReach, mustPass, mayMiss, timeoutMs = 60_000 }: ReplayTarget) {
     if (mustReach) return { replayedLsn: await awaitReplayPast(site, mustReach, timeoutMs), reached: true }

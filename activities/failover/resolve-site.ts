@@ -161,7 +161,7 @@ export function createSiteActivities<Steps extends Record<string, SiteStep>>(ser
 
 /**
  * Like {@link createSiteActivities}, for steps that use a site's files, processes or supervisor. Each activity first
- * proves that the site is on this machine, and throws WRONG_HOST otherwise.
+ * checks that the site is on this machine, and throws WRONG_HOST otherwise.
  *
  * @param localSiteKey - The field of the input that names the site on whose host the steps run.
  */

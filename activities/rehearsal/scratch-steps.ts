@@ -104,7 +104,7 @@ function awaitWrites(job: SiteJob, since: number) {
 }
 
 /**
- * Tries to write on the site, and returns the reason if that is refused. First tries to start a stopped server, as a
+ * Attempts a write on the site, and returns the reason if it is refused. First attempts to start a stopped server, as a
  * person might.
  */
 async function findWriteRefusal(site: Site): Promise<string | undefined> {

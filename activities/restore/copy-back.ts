@@ -157,7 +157,10 @@ async function openInstance(services: Services, input: CopyBackInput, context: A
   }
 }
 
-/** A request must name what it reverts, because that decides whether its run asks and takes a safety backup. */
+/**
+ * A request must name the reverted columns, because they decide whether its run asks for a confirmation and takes a
+ * safety backup.
+ */
 function requireSameRevert({ source, instance, tables, revert }: CopyBackInput, saved: InstanceMetadata['revert']) {
   const normalize = (names: string[] = []) => JSON.stringify([...new Set(names)].map(parseQualifiedName).sort())
   const isSameTable = !saved || tables.every((table) => matchTables(table, [saved.table]).length > 0)

@@ -32,7 +32,7 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
   postgres?: { connection: string; nextTransaction?: string }
   /** The ID of the run that is restoring the instance. Absent once the restore has finished. */
   unfinishedRunId?: string
-  /** The ID of the source's repository, which tells the instance from those of other installations on this machine. */
+  /** The ID of the source's repository. It distinguishes the instances of different installations on this machine. */
   repositoryId?: string
   /** True if the source is no longer in the configuration. */
   isRetired?: boolean

@@ -64,7 +64,7 @@ export async function restoreToNewInstance(
   const driver = await services.repositoryDriver(source, host, input.repository)
   if (revert) requireRevertSupport(source, getTraits(getSourceConfig(services.config, source)), replay !== undefined)
 
-  // A copy-back also needs the tables that lost rows by cascade. A folder must be one that the configuration allows.
+  // A copy-back also needs the tables that lost rows by cascade. The configuration must allow a requested folder.
   const options = { ...requested }
   const relatedTables =
     tables && input.relatedTables !== false && !revert

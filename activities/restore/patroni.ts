@@ -46,7 +46,7 @@ export function createPatroniActivities({ config }: Services) {
     withContext(async (input: Input, context) => step(await openLocalNode(config, input, context), input))
   return {
     /**
-     * Proves that the node is on this machine. `directory` identifies its data directory, and changes if a restore
+     * Checks that the node is on this machine. `directory` identifies its data directory, and changes if a restore
      * replaces it.
      */
     inspectPatroniNode: onNode(async ({ node, nodes, cluster }, _: SourceRef) => {

@@ -100,7 +100,8 @@ const toLossQuery = (
 
 /**
  * Saves what changed after the restored state: in the transaction of `states`, or else up to the next backup. Without
- * one, the live table serves. Missing rows need no second state, unless they are to be those of one transaction.
+ * a next backup, the live table is the second state. Missing rows need a second state only if the repair is limited to
+ * one transaction.
  */
 export async function saveLaterChanges(
   services: Services,

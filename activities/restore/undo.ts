@@ -46,7 +46,7 @@ interface UndoRequest
   owner?: string
 }
 
-/** Without `report`, the restore goes on with the dumps. `host` is the worker that has the instance. */
+/** Without `report`, the restore falls back to the dumps. `host` is the worker that has the instance. */
 interface UndoOutcome {
   report?: RestoreReport
   notes: string[]

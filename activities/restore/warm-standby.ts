@@ -28,7 +28,7 @@ export function createWarmStandbyActivities(services: Services) {
     async resolveWarmStandby({ source, scenario }: SourceInput & { scenario?: string }) {
       const { standby, server, source: settings } = getWarmStandby(config, source)
       const objectives = resolveObjectives(config, settings.objectives, scenario)
-      // The source's own host may be lost with the source, so it is no default.
+      // The source's own host may be lost with the source, so it is not used as a default.
       return {
         server: standby.server,
         host: server.host,

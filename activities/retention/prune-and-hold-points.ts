@@ -81,8 +81,8 @@ const OWNER_ACTIVITIES = [
 ] as const
 
 /**
- * Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. Those that
- * delete or move data throw TAKEN_OVER if another control plane has taken over.
+ * Creates the activities for retention, deletion and holds, including WAL pruning and storage class moves. Activities
+ * that delete or move data throw TAKEN_OVER if another control plane has taken over.
  */
 export function createRetentionActivities(services: Services) {
   const activities = { ...createUncheckedActivities(services), ...createPlanFollowingActivities(services) }

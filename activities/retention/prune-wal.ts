@@ -163,7 +163,7 @@ export interface AssessedPoint {
   /** True if the recovery point has an unresolved verification failure. */
   failed: boolean
   /**
-   * True if the recovery point is on an abandoned timeline, so that it is no base for a recovery of the current
+   * True if the recovery point is on an abandoned timeline, so that it cannot be the base for a recovery of the current
    * history.
    */
   isAbandoned?: boolean

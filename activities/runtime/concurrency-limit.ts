@@ -56,7 +56,7 @@ export function getSlotRequest({
   }
 }
 
-/** Runs `body` once a slot is free. Until then, the current activity reports what it waits for. */
+/** Runs `body` once a slot is free. Until then, the current activity reports the reason for the wait. */
 export function runInSlot<T>(slots: Semaphore, body: () => Promise<T>): Promise<T> {
   const activity = Context.current()
   return slots.run(body, {

@@ -37,7 +37,7 @@ export function createLockActivities({ client }: { client: Client }) {
         ? { behind: `${holder.description} (${holder.workflowId})` }
         : {}
     },
-    /** Returns the holds on an application, without those of runs that have ended. */
+    /** Returns the holds on an application, without the holds of runs that have ended. */
     async readApplicationHolds({ application }: { application: string }): Promise<ApplicationHolds> {
       const lockId = `lock/application/${application}`
       if (!(await isRunOpen(client, lockId))) return NO_HOLDS

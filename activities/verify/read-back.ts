@@ -21,8 +21,8 @@ export type ObjectReads = Map<string, NonNullable<VerificationCheck['lastRead']>
 
 /**
  * Finds the objects of earlier recovery points that a passed verification has read in this repository within the last
- * day, and that were not written again since. Each verification repeats these reads in its own record, so they stay
- * known after retention has pruned others.
+ * day, and that were not written again since. Each verification repeats these reads in its own record, so the reads
+ * remain known after retention has pruned other records.
  *
  * @param catalog - The replica repository.
  * @param modifiedAt - The store's modification time (ISO 8601) of each object of `manifest`, by key.

@@ -196,7 +196,7 @@ async function explainFailure(
 /**
  * Returns the last time before proven damage: a segment that pgBackRest cannot decode, or content that the server was
  * given and could not replay.
- * A server that has replayed no record proves nothing about the WAL, because the backup may be at fault.
+ * If the server has replayed no record, the WAL does not count as damaged, because the backup may be at fault.
  */
 function findDamageTime({ since, segments }: PlannedRange, { details }: HoldfastError): string | undefined {
   const damaged = segments.findIndex(({ wal }) => wal === details['damagedWal'])

@@ -59,7 +59,7 @@ const CATALOGS: [catalog: string, properties?: string, condition?: string][] = [
   [
     'pg_proc',
     `md5(prosrc), prokind, prosecdef, provolatile, proconfig, ${access('proowner', 'proacl', 'f')}`,
-    // The server gives the constructors of a range type to its first superuser.
+    // The server makes its first superuser the owner of the constructors of a range type.
     "not exists (select from pg_depend where (classid, objid, deptype) = (o.tableoid, o.oid, 'i'))",
   ],
   [

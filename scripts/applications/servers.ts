@@ -56,10 +56,10 @@ export async function addPaddingTable(cluster: Cluster): Promise<void> {
 }
 
 /**
- * Gives `restore` the rights of the roles that the application has created, and creates a role with another name for
+ * Grants `restore` the rights of the roles that the application has created, and creates a role with another name for
  * each on `target`.
  *
- * @returns The role mapping of each restore. Both give the objects of superusers to the application's role.
+ * @returns The role mapping of each restore. Both assign the objects of superusers to the application's role.
  */
 export async function prepareRoles(
   source: Cluster,

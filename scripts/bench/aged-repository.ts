@@ -1,6 +1,6 @@
 /**
  * Ages a repository with a simulated clock. The real planners decide on deltas and deletions, and the real writers sign
- * the records, which are modeled on those of real backups. Data objects are empty.
+ * the records, which are modeled on the records of real backups. Data objects are empty.
  */
 import { randomUUID } from 'node:crypto'
 import { mkdirSync, utimesSync, writeFileSync } from 'node:fs'

@@ -24,7 +24,7 @@ export function addFiles(shape: FolderShape, signal: AbortSignal): Promise<strin
   return writeFiles(shape, 'new', 100, signal)
 }
 
-/** Gives new contents to `count` random files. */
+/** Overwrites `count` random files with new contents. */
 export async function rewriteFiles({ root, files, averageBytes }: FolderShape, count: number): Promise<void> {
   for (const number of Array.from({ length: count }, () => randomInt(files))) {
     const path = join(root, `directory-${Math.floor(number / FILES_PER_DIRECTORY)}`, `file-${number}.bin`)

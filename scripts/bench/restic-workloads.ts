@@ -16,7 +16,7 @@ export interface Scenario {
 
 interface Change extends Scenario {
   apply(): Promise<unknown>
-  /** Runs after the measurement. A change without it stays, and is part of the later deltas of the round. */
+  /** Runs after the measurement. If absent, the change is kept, and is part of the later deltas of the round. */
   undo?(): Promise<unknown>
 }
 

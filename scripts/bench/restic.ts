@@ -1,6 +1,6 @@
 /**
  * Compares `holdfast backup` with `restic backup`: the bytes added to the repository, the bytes that the server sends,
- * and the time of the whole command. Also compares the stored bytes with those of Holdfast without page skipping.
+ * and the time of the whole command. Also compares the stored bytes with a Holdfast backup without page skipping.
  *
  * It uses only the installed command and the repository's files, so it can also measure the package of another commit
  * (`--command`).

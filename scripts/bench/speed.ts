@@ -19,7 +19,7 @@ export const SPEED_PARTS = ['speed-backup', 'speed-restore']
 const COPY = 'restored'
 const EARLIER = 'the build of --baseline'
 
-/** The default `--size` gives 4 million orders, and a database of 1.7 GB. */
+/** The default `--size` produces 4 million orders, and a database of 1.7 GB. */
 const ORDERS_PER_BYTE = 4e-3
 
 const createTablesSql = (orders: number, customers = Math.ceil(orders / 10)) => `

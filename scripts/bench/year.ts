@@ -166,7 +166,8 @@ async function measureDay(stack: YearStack, samples: SampleRecords, days: number
   const up = await installation.start()
   await backUp()
 
-  // The first use fills the caches. Of the others, the median counts, because background requests can coincide.
+  // The first use fills the caches. The result is the median of the other uses, because background requests can
+  // coincide.
   const measure = async (name: string, action: () => Promise<CountedRequest[]>) => {
     const all: CountedRequest[][] = []
     for (let use = 0; use < 4; use++) all.push(await action())

@@ -19,7 +19,7 @@ export interface ClusterBed {
 const FORMER_ACTIONS = 55_000
 const ACTION_GOAL = 0.25
 const REPLACEMENT_GOAL_SECONDS = 30
-/** Prometheus gives up after ten seconds by default. */
+/** A Prometheus scrape times out after ten seconds by default. */
 const SCRAPE_TIMEOUT_MS = 10_000
 const WAIT = { timeoutMs: 300_000, everyMs: 500 }
 

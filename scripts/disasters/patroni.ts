@@ -129,7 +129,7 @@ export async function killLeader(disaster: Disaster): Promise<void> {
   await awaitCommand(bed.hosts[leader], asks(leader, '/synchronous'))
 }
 
-/** Restores a recent moment in place while the writers go on, and then moves the leader. */
+/** Restores a recent moment in place while the writers keep writing, and then moves the leader. */
 export async function restoreCluster(disaster: Disaster): Promise<void> {
   const { bed, record } = disaster
   const target = Date.now()

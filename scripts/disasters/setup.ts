@@ -18,7 +18,7 @@ import { ADDRESSES, HOST_NAMES, type Host, type HostName, type Network, startNet
 
 export const SITES = ['east', 'west'] as const
 export type SiteName = (typeof SITES)[number]
-/** The writers: a client that follows DNS, and a client inside each region that always tries its local server. */
+/** The writers: a client that follows DNS, and a client inside each region that always connects to its local server. */
 export const WRITERS = ['client', ...SITES] as const
 
 /** A running installation. */
@@ -34,7 +34,7 @@ export interface TestBed extends Network {
 
 /** The part of the setup that depends on how the sites run PostgreSQL. */
 export interface Layout {
-  /** The hosts of the database servers, by the name that the guide gives each. */
+  /** The hosts of the database servers, by their names in the guide. */
   machines: Record<string, HostName>
   /** The guide with the commands that install the workers. */
   page: string

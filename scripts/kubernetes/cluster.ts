@@ -40,7 +40,7 @@ async function installRuntime(folder: string): Promise<void> {
   await rename(root, RUNTIME)
 }
 
-/** Creates control groups below those of this process, so that the machine's limits still apply. */
+/** Creates control groups below the control groups of this process, so that the machine's limits still apply. */
 async function createControlGroups(cleanup: Cleanup) {
   const own = [...(await readFile('/proc/self/cgroup', 'utf8')).matchAll(/^\d+:([^:]+):(.*)$/gm)]
   const groups: { controller: string; path: string }[] = []

@@ -143,7 +143,7 @@ export async function startWriter(namespace: NamespaceClient, server: string) {
   }
 }
 
-/** Returns those of the commits that the database has. */
+/** Returns the IDs in `commits` that exist in the database. */
 export async function selectStored(namespace: NamespaceClient, commits: number[]): Promise<number[]> {
   const stored = new Set((await namespace.sql('table commits')).split('\n').map(Number))
   return commits.filter((id) => stored.has(id))

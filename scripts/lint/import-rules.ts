@@ -38,7 +38,7 @@ const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'moni
   (name) => `src/${name}`,
 )
 
-/** Production code gets this driver only from the registry. What others need of dumps is in `src/postgres`. */
+/** Production code gets this driver only from the registry. Shared code for dumps is in `src/postgres`. */
 const DUMP_DRIVER = 'src/drivers/postgres-logical'
 
 const listLayersUpTo = (folder: string): string[] => LAYERS.slice(0, LAYERS.indexOf(folder) + 1)

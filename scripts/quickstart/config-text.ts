@@ -114,7 +114,7 @@ export function renderQuickstartConfig(
 }
 
 /**
- * Gives the schedules a time zone in which it is now noon, so that no nightly backup or retention runs during the
+ * Sets the schedules to a time zone in which it is now noon, so that no nightly backup or retention runs during the
  * demonstration.
  */
 export function postponeNightlySchedules(config: AdjustableConfig): void {

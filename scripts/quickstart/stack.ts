@@ -178,7 +178,7 @@ export async function startStack(
   if (hasWorker) env['HOLDFAST_WORKFLOW_BUNDLE'] = await prepareWorkflowBundle(dir, signal)
   say('creating the pgBackRest stanza')
   await createStanza(join(pair.primary.dir, 'backrest', 'pgbackrest.conf'), STANZA)
-  // The archiver has failed until now, and would wait for a minute before it tries again.
+  // The archiver has failed until now, and would wait for a minute before it retries.
   await pair.primary.query('select pg_reload_conf()')
   const configFile = await writeConfig(dir, { s3, dns, pair, temporal, samples }, options.adjust)
   const config = await loadConfig(configFile)

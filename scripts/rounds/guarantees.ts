@@ -49,7 +49,7 @@ export async function watchForTwoPrimaries<T>(
   switchSites: () => Promise<T>,
 ): Promise<T> {
   let hasEnded = false
-  // The standby is asked first. In the opposite order, a correct switch between the two queries would look like an
+  // The standby is queried first. In the opposite order, a correct switch between the two queries would look like an
   // overlap.
   const watch = async () => {
     for (; !hasEnded; await delay(SAMPLE_INTERVAL_MS))

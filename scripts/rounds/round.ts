@@ -120,7 +120,7 @@ async function failOver(
   return runApproved(session, 'failover', round, { mode: 'unplanned', failedAt: new Date(failedAt).toISOString() })
 }
 
-/** Runs a failover or failback. Throws if it needs an operator for more than the approval, or gives up a guarantee. */
+/** Runs a failover or failback. Throws if it needs an operator for more than the approval, or waives a guarantee. */
 export async function runApproved<T extends FailoverReport | FailbackReport>(
   ...args: Parameters<typeof startApproved>
 ): Promise<T> {

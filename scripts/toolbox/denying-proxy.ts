@@ -1,4 +1,6 @@
-/** A gRPC proxy that gives its clients only the rights of a writer in one namespace, as a shared Temporal cluster does. */
+/**
+ * A gRPC proxy that limits its clients to the rights of a writer in one namespace, as a shared Temporal cluster does.
+ */
 import { once } from 'node:events'
 import {
   type ClientHttp2Session,

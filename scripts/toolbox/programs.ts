@@ -266,7 +266,7 @@ const PATCHELF = debianPrograms({ patchelf: ['patchelf'] })
 const selectPrograms = (...names: string[]) =>
   [...QUICKSTART_PROGRAMS, ...ENGINES, ...OPTIONAL].filter(({ name }) => names.includes(name))
 
-/** The programs that `npm run kubernetes` always needs, and those that it needs for a cluster of its own. */
+/** The programs that `npm run kubernetes` always needs, and the programs that it needs for a cluster of its own. */
 export const KUBERNETES_CLIENTS = selectPrograms('kubectl', 'helm', 'age-keygen')
 export const KUBERNETES_NODE_PROGRAMS = [
   ...selectPrograms('etcd', 'temporal', 'weed', 'mmdebstrap', 'openssl'),

@@ -43,7 +43,7 @@ export async function awaitWorker<T>(
     )
   }
   const onSent = () => {
-    // The user was told that nothing happens, and a worker may answer before this process has ended.
+    // The CLI has reported that nothing will happen, and a worker may answer before this process has ended.
     if (isInterrupted) throw new Error('interrupted')
     isSent = true
   }

@@ -15,9 +15,9 @@ import { type CommandContext, Detached, EarlyExit, getCurrentUser, withTemporalC
  * Shows the preview of a waiting request, and sends the confirmation if the user types `yes`. Any other answer cancels
  * the run, and so do Ctrl-C, SIGTERM, SIGHUP and the end of the input.
  *
- * @throws EarlyExit with the exit code `unconfirmed` if the user declines, or if there is no terminal. Without a
+ * @throws EarlyExit with the exit code `unconfirmed` if the user declines, or if no terminal is attached. Without a
  *   terminal, the run keeps waiting, and the output ends with the command that confirms it.
- * @throws Detached if the prompt is interrupted after somebody else has confirmed the request.
+ * @throws Detached if the prompt is interrupted after another user has confirmed the request.
  */
 export async function askForConfirmation(
   context: CommandContext,

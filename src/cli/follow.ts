@@ -34,7 +34,7 @@ import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import type { Lines } from '../results/summarize-result.ts'
 
 const POLL_INTERVAL_MS = 500
-/** While the history of a run does not grow, the interval rises to that of the workers' heartbeats. */
+/** While the history of a run does not grow, the poll interval rises to the workers' heartbeat interval. */
 const MAX_POLL_INTERVAL_MS = 2_000
 const WORKER_CHECK_INTERVAL_MS = 3_000
 /** An unchanged run is still queried this often, to notice that its worker is gone. */

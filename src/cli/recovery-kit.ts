@@ -16,8 +16,8 @@ export const PASSPHRASE_OPTION = [
 const MIN_PASSPHRASE_LENGTH = 12
 
 /**
- * Reads the passphrase from `file`, the environment or the terminal. A new passphrase must be long enough, and is asked
- * for twice.
+ * Reads the passphrase from `file`, the environment or the terminal. A new passphrase must be long enough, and must be
+ * typed twice.
  *
  * @throws INPUT_INVALID if the passphrase is missing or unusable.
  */

@@ -41,8 +41,8 @@ interface RecoverOptions {
 }
 
 /**
- * Asks a question on the terminal. Returns undefined if there is no terminal, or the answer is empty and there is no
- * suggestion.
+ * Asks a question on the terminal. Returns undefined if no terminal is attached, or if the answer to a question without
+ * a suggestion is empty.
  */
 type Ask = (question: string, options?: { suggestion?: string; isHidden?: boolean }) => Promise<string | undefined>
 

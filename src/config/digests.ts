@@ -158,7 +158,7 @@ function locateDatabase({ connection = '', ssh }: Pick<SourceTraits, 'connection
 const omitLogin = (url: string): string => url.replace(/^(\w+:\/\/)?.*@/, '$1').replace(/[?#].*/, '')
 
 /**
- * Extracts the parts of an address that are no secret. Its references are resolved only if those parts depend on them,
+ * Extracts the parts of an address that are not secret. Its references are resolved only if those parts depend on them,
  * so a machine without the password gets the same result. Returns undefined if a needed reference cannot be resolved.
  */
 async function readWithoutSecrets<T>(address: string, extract: (text: string) => T): Promise<T | undefined> {

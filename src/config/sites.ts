@@ -50,8 +50,8 @@ export const findGroupOfPhysicalSource = (config: Config, name: string): [string
   usesPgbackrest(getSourceConfig(config, name)) ? findGroupOfSource(config, name) : undefined
 
 /**
- * Returns the servers between which a physical source moves: those of its failover group if it uses pgBackRest, or else
- * its own nodes. The host of each can read the pgBackRest repositories.
+ * Returns the servers between which a physical source moves: the nodes of its failover group if it uses pgBackRest, or
+ * else its own nodes. The host of each can read the pgBackRest repositories.
  */
 export function listSourceNodes(config: Config, name: string): NodeConfig[] {
   const source = getSourceConfig(config, name)

@@ -25,8 +25,8 @@ async function locateServer(source: SourceConfig): Promise<string> {
 }
 
 /**
- * Returns the physical source that has the same address or failover group as a source without `walSource`. That is no
- * proof, so the result only serves for a proposal. Returns undefined if there is none, or if this machine lacks the
+ * Returns the physical source that has the same address or failover group as a source without `walSource`. A match is
+ * not conclusive, so the result is only a proposal. Returns undefined if there is none, or if this machine lacks the
  * secret that has the address. Contacts no server.
  */
 export async function proposeWalSource(config: Config, name: string): Promise<string | undefined> {

@@ -34,5 +34,5 @@ export interface ApplicationHolds {
 export const NO_HOLDS: ApplicationHolds = { runs: [], state: null, followUps: [] }
 /** Replaces fields of the holds that the lock workflow of an application stores. */
 export const updateHoldsSignal = defineSignal<[Partial<ApplicationHolds>]>('updateHolds')
-/** Returns the stored holds, including those of terminated runs. */
+/** Returns the stored holds, including the holds of terminated runs. */
 export const holdsQuery = defineQuery<ApplicationHolds>('holds')

@@ -44,8 +44,8 @@ export interface FailoverPlan {
   fromHost: string
   toHost: string
   /**
-   * The hosts of each site that is a Patroni cluster. `fromHost` and `toHost` are then those of its leader, or of its
-   * last leader.
+   * The hosts of each site that is a Patroni cluster. `fromHost` and `toHost` then name the host of its leader, or of
+   * its last leader.
    */
   nodes?: Record<string, string[]>
   /** The hosts of nodes whose workers did not answer. */
@@ -363,8 +363,8 @@ export interface SynchronousEvidence {
 }
 
 /**
- * The result of connecting to a database port. `no answer` covers dropped packets and missing routes, and proves
- * nothing.
+ * The result of connecting to a database port. `no answer` covers dropped packets and missing routes, so it is
+ * inconclusive.
  */
 export type PortState = 'answers' | 'refused' | 'no answer'
 

@@ -13,8 +13,8 @@ export const PRUNING_ACTIVITIES: readonly string[] = [
 ]
 
 /**
- * They inspect a live system, before a run changes it. The first one that succeeds fixes the target of its run: all
- * later ones must have the same.
+ * The activities that inspect a live system before a run changes it. The first successful activity fixes the target of
+ * its run: all later ones must have the same target.
  */
 export const PREVIEW_ACTIVITIES: readonly string[] = [
   ...['inspectDestination', 'previewRestore', 'checkRestore', 'stageRestore', 'previewCopyBack'],

@@ -45,7 +45,7 @@ export interface ScopeDamage extends CheckScope {
   damageCount: number
 }
 
-/** The numbers of objects that a check has looked at. */
+/** The numbers of objects that a check has inspected. */
 export interface CheckCounts {
   /** Signed records that were validated. */
   records: number

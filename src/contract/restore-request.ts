@@ -77,7 +77,7 @@ function buildFields() {
         'PostgreSQL dumps: the number of tables or indexes to load at once; by default, it follows the destination',
       ),
 
-    // Which parts
+    // Selection of parts
     parts: names.describe('restore only these parts of the recovery point'),
     tables: names.describe('PostgreSQL: restore these tables, and show what copyBack would change'),
     relatedTables: z

@@ -8,7 +8,7 @@ import type { ServerDestination } from './instances.ts'
  * A destination in a running system. The data is staged next to the existing data, and a commit step puts it in place.
  */
 export type LiveDestination =
-  /** The source's own data. `server` is set if the restore reaches it through another login than that of the source. */
+  /** The source's own data. `server` is set if the restore reaches it through a login other than the source's. */
   | { kind: 'in-place'; server?: ServerDestination }
   /** A copy on a PostgreSQL server. The source and its applications are left alone. */
   | { kind: 'server'; server: ServerDestination }
@@ -65,7 +65,7 @@ export async function runRestoreSequence<Point, Staged, Committed>(
   destination: RestoreDestination,
   steps: RestoreSteps<Point, Staged, Committed>,
 ): Promise<{ point: Point; staged: Staged; committed?: Committed }> {
-  // Whatever can be refused is refused first, while the applications still run.
+  // All checks that can refuse the restore come first, while the applications still run.
   const selected = await steps.select()
   const point = (await steps.check?.(selected)) ?? selected
 

@@ -194,8 +194,8 @@ export interface RestoredTable {
   rows: number
   copyBack: string
   /**
-   * The rows of the backup that the live table has `lost`, those of them that a copy-back would restore, and those that
-   * it leaves alone because they were `edited` since. Absent if the rows were not compared.
+   * Row counts: the rows of the backup that the live table has `lost`, the lost rows that a copy-back would restore,
+   * and the rows that it leaves alone because they were `edited` since. Absent if the rows were not compared.
    */
   counts?: { lost: number; restored: number; edited: number }
   /** Sentences about a copy-back of this table, besides its counts. */
@@ -230,7 +230,7 @@ export interface CopyBackResult extends LostDependents {
   isRepair?: true
   /** True if the instance has nothing more to copy back. */
   isComplete?: true
-  /** True if the instance was then removed. It stays if it was kept or changed, or has a client. */
+  /** True if the instance was then removed. It is not removed if it was kept or changed, or has a client. */
   isInstanceRemoved?: true
   /** As in the report of the restore. */
   unknownAfter?: string

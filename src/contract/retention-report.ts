@@ -71,8 +71,8 @@ export function addBatch(report: RetentionReport, batch: RetentionReport): Reten
 }
 
 /**
- * Returns the audit record of a batch: what was deleted and why, and which of those deletions were refused. The kept
- * recovery points are only counted, because their list would be most of the audit log.
+ * Returns the audit record of a batch: the deleted recovery points with the reasons, and which of those deletions were
+ * refused. The kept recovery points are only counted, because their list would be most of the audit log.
  */
 export function toDeletionRecord(report: RetentionReport) {
   const { source, repository, locked, held, withDependents } = report

@@ -49,7 +49,7 @@ export type TableTransactions = (WalSearch & { proposed?: number; problem?: unde
 
 /** The transaction that a table restore undoes. */
 export interface UndoneTransaction extends UndoCandidate {
-  /** The columns whose values it has changed, by requested table. Only those that can be reverted are listed. */
+  /** The columns whose values it has changed, by requested table. Only revertible columns are listed. */
   changed?: { table: string; columns: string[] }[]
 }
 
@@ -91,7 +91,7 @@ export function describeCandidate(candidate: UndoCandidate): string {
   return `At ${formatCommitTime(candidate.time)}, transaction ${candidate.xid} ${describeChange(candidate)}${label ? ` (${label})` : ''}`
 }
 
-/** Says how far a search has looked, and what it has missed. */
+/** Describes the range of WAL that a search has covered, and the limits of the search. */
 export const describeSearchRange = ({ from, to, bytes, isComplete, limits }: WalSearch): string[] => [
   `Searched ${formatBytes(bytes)} of WAL, from ${formatCommitTime(from)} to ${formatCommitTime(to)}${isComplete ? '' : '. Older WAL was not searched'}`,
   ...limits,

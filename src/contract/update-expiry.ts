@@ -1,6 +1,6 @@
 /**
- * The expiry of the updates that let a run go on. Temporal keeps an update whose caller has gone, and delivers it when
- * a worker returns, so such an update has a second argument with its expiry.
+ * The expiry of the updates that let a run continue. Temporal keeps an update whose caller has gone, and delivers it
+ * when a worker returns, so such an update has a second argument with its expiry.
  */
 import { z } from 'zod'
 

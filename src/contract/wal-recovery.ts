@@ -36,7 +36,7 @@ export interface RoutePlan {
   warnings: Warning[]
 }
 
-/** What a replay has reached. */
+/** The state that a WAL replay has reached. */
 export interface ReplayOutcome {
   /** The time (ISO 8601) up to which the data has every write. */
   dataTime: string
@@ -49,7 +49,7 @@ export interface ReplayOutcome {
 /**
  * Returns the note and the warnings that describe a recovered database.
  *
- * @param isLastCommit - True if the last stored commit was asked for, and not a certain time.
+ * @param isLastCommit - True if the request was for the last stored commit, and not for a specific time.
  */
 export function describeReplayOutcome(
   { source, base, time, shortfall, isDropped }: ReplayPlan,

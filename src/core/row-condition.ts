@@ -1,7 +1,7 @@
 /** Checks the form of an SQL condition that selects restored rows. The restored instance enforces its privileges. */
 import { tokenize } from './sql-lexer.ts'
 
-/** Returns what is wrong with a condition, as the end of a sentence, or undefined. */
+/** Returns the problem with a condition, as the end of a sentence, or undefined if it has none. */
 export function findConditionProblem(condition: string): string | undefined {
   let depth = 0
   for (const { kind, text, unclosed } of tokenize(condition)) {

@@ -61,7 +61,8 @@ export function mergeListings<Point extends PointSummary>(listings: readonly (re
  *
  * The standby goes back only if `current` is listed and its data must not be used, for example after a failed test
  * restore. It does not go back if the stored objects of `current` are damaged, because it may then be the last good
- * copy. Nor does it go back if `current` is missing from the listing, which may be outdated or tampered with.
+ * copy. The standby also keeps its state if `current` is missing from the listing, which may be outdated or tampered
+ * with.
  */
 export function selectStandbyPoint(
   points: readonly PointSummary[],

@@ -36,7 +36,7 @@ export type WarningId =
   | 'replica-used'
   /** Data did not reach a replica repository. */
   | 'not-replicated'
-  /** A record, such as that of a verification, was not stored. */
+  /** A record, such as a verification record, was not stored. */
   | 'not-recorded'
   /** WAL is not archived, or may be missing from an archive. */
   | 'wal-missing'

@@ -55,7 +55,7 @@ export interface WalStreamRequest {
   onTransfer?(bytes: number): void
 }
 
-/** What a probe of the live server must know about the installation. */
+/** The details of the installation that a probe of the live server needs. */
 export interface ServerProbeRequest {
   signal: AbortSignal
   /** The replication slots of all configured sources. */

@@ -88,7 +88,7 @@ export interface SwapTarget {
 
 /**
  * Identifies a staged directory by its inode, which a rename does not change. The swap rejects a directory with any
- * other inode. For a mount point, the inodes are those of the key entry.
+ * other inode. For a mount point, the inodes belong to the key entry.
  */
 export interface StagedDirectory {
   path: string
@@ -406,8 +406,8 @@ async function stopService(target: SwapTarget, signal: AbortSignal | undefined):
 }
 
 /**
- * Requires that the worker has the programs that stop and start the service, or that the directory is unused if there
- * is no service.
+ * Requires that the worker has the programs that stop and start the service, or that the directory is unused if no
+ * service is configured.
  *
  * @throws TOOL_MISSING or SOURCE_LOCKED
  */

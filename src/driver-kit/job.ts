@@ -169,7 +169,7 @@ export interface BackupRequest {
    * decrypt them.
    */
   baseSource?: ArtifactSource
-  /** Reads the manifest of the source's newest recovery point, of those that pass `filter` if it is given. */
+  /** Reads the manifest of the source's newest recovery point. If `filter` is set, only matching points count. */
   readPrevious?(filter?: (point: PointSummary) => boolean): Promise<Manifest | undefined>
   /** Set if the backup reads a restored copy. This backup of the original server has the settings to record. */
   original?: { manifest: Manifest; artifacts: ArtifactSource }

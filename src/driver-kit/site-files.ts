@@ -38,8 +38,8 @@ export async function listSiteFiles(dir: string, isData: (name: string) => boole
 }
 
 /**
- * Replaces the entries `names` of the directory `to` with those of `from`, and gives `to` the owner and mode of `from`.
- * Idempotent. Links stay links, and an entry that `from` lacks is removed.
+ * Replaces the entries `names` of the directory `to` with the entries of `from`, and copies the owner and mode of
+ * `from` to `to`. Idempotent. Links stay links, and an entry that `from` lacks is removed.
  *
  * @param options.skipLarge - Omits large files. Set it if a server will run on `to`, because it must not write through
  *   a hard link.

@@ -50,7 +50,7 @@ export const readLastPrimaryProbe = (local: Site): Promise<string | undefined> =
  * otherwise the latest sign that the old primary worked.
  *
  * @param now - The present, in epoch milliseconds.
- * @returns Undefined if there is no such sign.
+ * @returns Undefined if no such sign exists.
  */
 export function selectOutageStart(
   old: SiteFacts | undefined,

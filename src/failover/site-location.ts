@@ -1,5 +1,5 @@
 /**
- * Proves that a site's data directory on this machine belongs to that site. A worker's role is only a claim, and both
+ * Confirms that a site's data directory on this machine belongs to that site. A worker's role is only a claim, and both
  * sites may have the same paths, port and system identifier, so a worker on the wrong host would stop or replace the
  * other site's server.
  */
@@ -15,7 +15,8 @@ import { epochFolder, readEpochFolderFile, writeEpochFolderFile } from './epoch.
 import { querySite, type Site, siteConnectionString } from './site.ts'
 
 /**
- * The file in the epoch folder that names the site, for the times when neither its address nor its server can prove it.
+ * The file in the epoch folder that names the site, for the times when neither its address nor its server can identify
+ * it.
  */
 const SITE_FILE = 'site'
 
@@ -31,8 +32,8 @@ const resolvePath = (path: string): Promise<string> => realpath(path).catch(() =
  * decide, as behind NAT, and then waits at most three seconds for each.
  *
  * @param other - The group's other site, if it has one.
- * @returns The proof `elimination` shows only that the directory is empty or has the group's cluster, and is not the
- *   other site's.
+ * @returns The site's location. `elimination` shows only that the directory is empty or has the group's cluster, and is
+ *   not the other site's.
  */
 export async function locateSite(site: Site, other: Site | undefined): Promise<SiteLocation> {
   const elsewhere = (reason: string) => ({ place: 'elsewhere', reason }) as const
@@ -84,8 +85,8 @@ async function isEmptyOrReplicaOf(site: Site, other: Site): Promise<boolean> {
 }
 
 /**
- * Requires that a site is on this machine. Records a proof that came from a server, because the server may be stopped
- * next time.
+ * Requires that a site is on this machine. Records the result if a server has confirmed it, because the server may be
+ * stopped next time.
  *
  * @throws WRONG_HOST if the site is elsewhere, or if nothing shows where it is.
  */

@@ -56,7 +56,7 @@ export async function resolveSiteBinDir({ binDir, dataDir }: Pick<SiteConfig, 'b
 export const listNodes = <S extends Site>(site: S): S[] =>
   site.cluster?.map((node) => ({ ...site, ...node, binDir: site.binDir })) ?? [site]
 
-/** Returns the `host` and `port` parameters with which libpq tries every node of a site. */
+/** Returns the `host` and `port` parameters that list every node of a site, for libpq to try in turn. */
 export function formatNodeAddresses(site: Site): { host: string; port: string } {
   const nodes = listNodes(site)
   const hasOnePort = nodes.every(({ port }) => port === site.port)

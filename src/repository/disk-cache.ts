@@ -1,6 +1,6 @@
 /**
  * A size-limited cache on this machine's disk, which all processes of a user share. It only saves downloads, so its
- * errors are ignored. Callers must validate what they read.
+ * errors are ignored. Callers must validate the cached data.
  */
 import { hash, randomUUID } from 'node:crypto'
 import { lstat, mkdir, readdir, readFile, rename, rm, utimes, writeFile } from 'node:fs/promises'

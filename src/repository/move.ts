@@ -190,7 +190,7 @@ async function createMirror(from: Store, to: Store, options: MoveOptions) {
       if ((await to.delete(key)) !== 'locked') present.delete(key)
     }
     await mapConcurrently(keys.filter(isRecord), remove)
-    // A record that stays needs its data.
+    // If a record could not be deleted, it still needs its data.
     if (!keys.some((key) => isRecord(key) && present.has(key)))
       await mapConcurrently(
         keys.filter((key) => present.has(key)),

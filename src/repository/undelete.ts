@@ -95,7 +95,7 @@ export async function findHiddenObjects(histories: Histories): Promise<{ count: 
     const original = versions.at(-1)
     if (!original || isProbeObject(history)) continue
 
-    // A repeated write is no change. With SSE-KMS it has another ETag, so that is not compared for a reservation.
+    // A repeated write is not a change. With SSE-KMS it has another ETag, so that is not compared for a reservation.
     const isReservation = parsePointKey(key)?.kind === 'reservation'
     const isUnchanged = ({ etag }: ObjectVersion) => isReservation || etag === original.etag
     if (versions.some((version) => version.isCurrent && isUnchanged(version))) continue

@@ -82,7 +82,8 @@ async function selectInRepository(
     })
   }
 
-  // An earlier backup gives the same data as one that failed its verification, if its WAL leads to the same timeline.
+  // An earlier backup restores the same data as a backup that failed its verification, if its WAL leads to the same
+  // timeline.
   const nearest = await planAmong(manifests)
   const failure = describeVerificationFailure(nearest.point, points)
   const intact = manifests.filter((_, index) => !describeVerificationFailure(candidates[index] as PointSummary, points))

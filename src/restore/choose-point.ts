@@ -38,7 +38,7 @@ import {
 import { type PointLister, type SourceRepositories, createPointLister } from './source-repositories.ts'
 import { isDamaged } from '../core/points/verification-failures.ts'
 
-/** What a restore asks for. */
+/** The criteria by which a restore selects its recovery point. */
 export interface PointCriteria {
   /** An ID, `random`, or by default `latest`. */
   recoveryPoint?: string
@@ -80,9 +80,9 @@ export const listChoiceWarnings = ({ fallbackWarning, warnings }: ResolvedPoint)
 const NAMED_EVIDENCE_SECONDS = 5
 
 /**
- * Chooses the recovery point of a restore. By default, that is the newest one that has not failed, is no safety backup,
- * and belongs to the current history of the source. A named recovery point is used in any state, with warnings. Changes
- * nothing.
+ * Chooses the recovery point of a restore. By default, that is the newest recovery point that has not failed, is not a
+ * safety backup, and belongs to the current history of the source. A named recovery point is used in any state, with
+ * warnings. Changes nothing.
  *
  * @throws NOT_FOUND if no repository has such a recovery point.
  * @throws TARGET_OUT_OF_RANGE if no recovery point leads to the requested time or target.
@@ -123,7 +123,7 @@ export async function chooseRecoveryPoint(
     },
   })
 
-  // The search reports an own repository that fails, but not one that ranks lower.
+  // The search reports the source's own repository if it fails, but not if it only ranks lower.
   const { id, repository, fallbackWarning } = chosen
   if (repository === undefined || fallbackWarning !== undefined) return chosen
   const fault = (await findFaultyOriginals(lister, (await lister.scan(repository)).points)).get(id)
@@ -194,7 +194,7 @@ function selectCandidates(
 /** The time for which the choice waits for the live database, which may be down. */
 const LIVE_TIMEOUT_MS = 6_000
 
-/** Selects the recovery point of a restore among those of one repository. */
+/** Selects the recovery point of a restore from one repository. */
 async function selectAmong(
   lister: PointLister,
   repository: string,

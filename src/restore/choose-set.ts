@@ -80,8 +80,8 @@ export async function chooseRecoverySet(
 }
 
 /**
- * Returns the first of `records` that has no abandoned recovery point and, if possible, no failed one that the set
- * requires. Adds a warning if that skips a record, or if a source had shrunk.
+ * Returns the first of `records` that has no abandoned recovery point and, if possible, no failed recovery point that
+ * the set requires. Adds a warning if that skips a record, or if a source had shrunk.
  *
  * @throws NOT_FOUND if every record has an abandoned recovery point.
  */

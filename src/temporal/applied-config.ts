@@ -1,6 +1,6 @@
 /**
- * Records the digests of the configuration that `holdfast apply` has applied, and those of each worker, and compares
- * them.
+ * Records the digests of the configuration that `holdfast apply` has applied, and the digests of each worker's
+ * configuration, and compares them.
  */
 import { isDeepStrictEqual } from 'node:util'
 import type { Client } from '@temporalio/client'
@@ -43,7 +43,7 @@ export interface DifferingWorker {
 }
 
 /**
- * Records a configuration as the one that all workers must have.
+ * Records a configuration as the required configuration of all workers.
  *
  * @returns The sources whose server is not recorded, because this machine cannot read the secret that names it.
  */

@@ -4,7 +4,7 @@ import { readJson, writePrivateFile } from '../util/filesystem/durable-files.ts'
 import { type TemporalEndpoint, withShortConnection } from '../util/network/temporal-connection.ts'
 import { readOwnership, type Ownership } from './notices.ts'
 
-/** How long a command waits for the standby Temporal before it goes on without its answer. */
+/** How long a command waits for the standby Temporal before it continues without its answer. */
 const STANDBY_TIMEOUT_MS = 3_000
 const STATE_FILE = 'takeover.json'
 

@@ -6,10 +6,10 @@ import { readOwnership } from './notices.ts'
 import { createSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX, SERVER_MEMO_KEY } from './schedules.ts'
 
 /**
- * Creates the missing schedules of discovered databases, and deletes those of databases that no longer have any.
- * Changes no other schedule, because the configuration of a worker may be older than the last `apply`. Does nothing in
- * a namespace without Holdfast's schedules, as after a total loss, or after another control plane has taken over.
- * Idempotent.
+ * Creates the missing schedules of discovered databases, and deletes the schedules of databases that no longer have
+ * any. Changes no other schedule, because the configuration of a worker may be older than the last `apply`. Does
+ * nothing in a namespace without Holdfast's schedules, as after a total loss, or after another control plane has taken
+ * over. Idempotent.
  *
  * @returns The sources that got a schedule.
  */

@@ -9,7 +9,7 @@ import { isNewerTakeover, type Takeover } from '../core/records/takeovers.ts'
 import { logger } from '../util/logging/logger.ts'
 import { readStoredValue, renewStoredValue, writeStoredValue } from './stored-values.ts'
 
-/** The text of each notice. An empty text means that there is no problem, and undefined that it was never checked. */
+/** The text of each notice. An empty text means that no problem was found, and undefined that it was never checked. */
 export interface Notices {
   /** Describes a loss of Temporal's state, until `holdfast apply` acknowledges it. */
   stateLost?: string
@@ -27,7 +27,7 @@ export interface Notices {
   standbyUnreachable?: string
 }
 
-/** What a control plane knows about takeovers. */
+/** The takeovers that a control plane knows of. */
 export interface Ownership {
   /** The last takeover by this control plane. */
   own?: Takeover
@@ -97,7 +97,7 @@ export async function updateProblem(client: Client, name: keyof Notices, text: s
   if (text !== ((await readNotice(client, name)) ?? '')) await writeNotice(client, name, text)
 }
 
-/** Like {@link updateProblem}, but only logs a failure, so that the work goes on. */
+/** Like {@link updateProblem}, but only logs a failure, so that the work continues. */
 export const reportProblem = (client: Client, name: keyof Notices, text: string): Promise<void> =>
   updateProblem(client, name, text).catch((error: unknown) =>
     logger('worker').warn({ notice: name, text, error: messageOf(error) }, 'cannot update the status'),

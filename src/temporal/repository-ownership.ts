@@ -96,7 +96,7 @@ export async function claimRepositories(plane: ControlPlane, { person, known = [
   }
   const takeover = keepsOwn && own && own === newest ? own : next
 
-  // Temporal comes first, because its workers would take a record that it does not know for that of another control
+  // Temporal comes first, because its workers would attribute a record that Temporal does not know to another control
   // plane.
   await writeOwnership(plane.client, { own: takeover })
   return { takeover, repositories: await spreadTakeover(plane, takeover, recorded) }

@@ -96,7 +96,7 @@ export async function readStreamHealth(client: Client, stream: WalStream): Promi
 }
 
 /**
- * Tells a stream that has stopped from one that is only behind.
+ * Distinguishes a stopped stream from a stream that is only lagging.
  *
  * @param startedAt - The start of the workflow (ISO 8601).
  * @param now - The current time in epoch milliseconds.

@@ -22,13 +22,13 @@ export interface WorkerPrograms {
   /** The names of its roles `host:<name>`. */
   hosts: string[]
   /**
-   * The installations of PostgreSQL. `isConfigured` marks those that a restore uses only if a source names them in
-   * `binDir`.
+   * The installations of PostgreSQL. `isConfigured` marks the installations that a restore uses only if a source names
+   * them in `binDir`.
    */
   installations: (PostgresInstallation & { extensions?: string[]; isConfigured?: true })[]
   /** The missing programs that the restores of a source need, by source. */
   missingBySource: Record<string, string[]>
-  /** The missing programs among those that only some recovery points need. */
+  /** The missing programs that only some recovery points need. */
   missing: string[]
 }
 

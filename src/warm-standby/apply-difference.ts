@@ -40,7 +40,7 @@ class RebuildNeeded extends Error {}
 
 /**
  * Applies the recovery point of `opened` to the standby. The server returns the rows that it has deleted and stored.
- * Their digests must turn the digest of each table in the previous manifest into that of the new one.
+ * Their digests must turn the digest of each table in the previous manifest into its digest in the new manifest.
  *
  * @returns The changed rows, or the reason why the standby must be rebuilt. It is then unchanged.
  */

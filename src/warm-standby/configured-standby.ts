@@ -44,7 +44,7 @@ import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 import type { VerificationRecord } from '../core/records/verification-record.ts'
 import { getLocalPath } from '../repository/stores/registry.ts'
 
-/** What the work on a warm standby needs. It runs with or without Temporal. */
+/** The services that warm standby operations need. These operations run with or without Temporal. */
 export interface StandbyServices {
   config: Config
   store(repository: string): Promise<Store>

@@ -1,6 +1,6 @@
 /**
- * Compares the roles of a standby's server with those of a backup, and decides which differences an update may repair.
- * Performs no I/O.
+ * Compares the roles of a standby's server with the roles of a backup, and decides which differences an update may
+ * repair. Performs no I/O.
  */
 import { collectReachable } from '../postgres/restore/dependencies.ts'
 import type { DatabaseSetting } from '../postgres/server/server-settings.ts'

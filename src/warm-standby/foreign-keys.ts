@@ -65,8 +65,8 @@ export async function planForeignKeys(client: Client, entries: readonly TocEntry
 }
 
 /**
- * Lists the constraints named `$2` on the table `$1` and its partitions, apart from those that belong to a parent's
- * constraint.
+ * Lists the constraints named `$2` on the table `$1` and its partitions, except for constraints that belong to a
+ * parent's constraint.
  */
 const CONSTRAINTS_SQL = `select conrelid::regclass::text as table, pg_get_userbyid(relowner)::text as owner, convalidated as "isValid",
     pg_get_constraintdef(k.oid) as definition, conrelid <> to_regclass($1) as "isPartition"
@@ -78,7 +78,7 @@ type Constraint = { table: string; owner: string; isValid: boolean; definition: 
 export const listConstraints = (client: Client, { table, name }: PendingKey) =>
   queryRows<Constraint>(client, CONSTRAINTS_SQL, table, name)
 
-/** A request for a lock makes the application's writes wait, so it gives up early and tries again. */
+/** A request for a lock makes the application's writes wait, so it times out early and is retried. */
 const LOCK_TIMEOUT = '500ms'
 const LOCK_ATTEMPTS = 60
 
@@ -86,7 +86,7 @@ const LOCK_ATTEMPTS = 60
  * Validates foreign keys as the owners of their tables. The scan blocks neither reads nor writes. A key on the
  * partitions of a table then becomes the key of that table, which needs a short lock. Idempotent.
  *
- * @returns A warning for each key that stays NOT VALID. It guards new rows all the same.
+ * @returns A warning for each key that is still NOT VALID. Such a key is still enforced for new rows.
  */
 export function validateKeys(
   target: LoadTarget & Pick<DriverContext, 'onProgress'>,

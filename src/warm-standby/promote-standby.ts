@@ -1,6 +1,6 @@
 /**
- * Promotes a warm standby: completes its load, gives it its name, and opens it. Each step can be repeated after a
- * crash.
+ * Promotes a warm standby: completes its load, renames it to its final name, and opens it. Each step can be repeated
+ * after a crash.
  */
 import { LOCAL_IO_MS, allowSilence } from '../util/concurrency/watchdog.ts'
 import type { PendingKey, StandbyDifference } from '../contract/warm-standby.ts'
@@ -256,7 +256,7 @@ async function createDeferredObjects(opened: StandbyLoad, archive: LocalArchive,
 }
 
 /**
- * Gives a completed standby the owner, settings and privileges of the source's database. The transaction that lets
+ * Applies the owner, settings and privileges of the source's database to a completed standby. The transaction that lets
  * clients connect also drops the record, so no later run takes the database for a standby.
  */
 export async function openStandby(locked: LockedStandby, standby: Standby): Promise<Warning[]> {

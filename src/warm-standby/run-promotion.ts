@@ -142,7 +142,7 @@ async function chooseTarget(
  *
  * @param named - The ID of a recovery point, which may be older than the standby or held back. By default, the newest
  *   that is not.
- * @throws NOT_FOUND if there is no standby, or no such recovery point.
+ * @throws NOT_FOUND if the standby or the recovery point does not exist.
  */
 export async function previewPromotion(
   services: StandbyServices,
@@ -240,7 +240,7 @@ async function planPromotion(
   return { preview, target, warnings }
 }
 
-/** Brings the standby to the chosen recovery point, and completes it. It stays closed. Idempotent. */
+/** Brings the standby to the chosen recovery point, and completes it. Clients still cannot connect. Idempotent. */
 export async function preparePromotion(
   services: StandbyServices,
   target: PromotionTarget,
@@ -353,7 +353,7 @@ export async function endPromotion(services: StandbyServices, source: string, dr
 /**
  * Promotes a copy of the standby, and runs the source's SQL checks on it.
  *
- * @throws NOT_FOUND if there is no standby.
+ * @throws NOT_FOUND if the standby does not exist.
  * @throws PREEMPTED if a real promotion begins.
  */
 export async function drillPromotion(services: StandbyServices, source: string, driver: DriverContext) {

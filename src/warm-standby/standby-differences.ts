@@ -38,8 +38,8 @@ export function listKnownLosses({ job: { manifest }, plan }: PlannedStandbyLoad,
 }
 
 /**
- * The load has tried the other objects that usually need a superuser, and has a warning for each one that the server
- * refused.
+ * The load has attempted to create the other objects that usually need a superuser, and has a warning for each object
+ * that the server refused.
  */
 function describePrivilegedObjects({ plan }: PlannedStandbyLoad): Warning[] {
   const deferred = listDeferredEntries(plan.entries)
@@ -83,7 +83,7 @@ export async function updateRoles(
 }
 
 /**
- * Lists the differences apart from those of roles. The setting `skipUnrestorable` accepts them.
+ * Lists the differences that do not concern roles. The setting `skipUnrestorable` accepts them.
  *
  * @param planned - The plan for the recovery point that the standby has.
  */

@@ -101,7 +101,7 @@ export interface StandbyLoad extends PlannedStandbyLoad, Pick<PreparedStaging, '
  * load is enabled.
  *
  * @param into - An existing standby, or the name of the database that `use` creates.
- * @param isLenient - If true, goes on without the objects that the server rejects.
+ * @param isLenient - If true, continues without the objects that the server rejects.
  * @throws SOURCE_UNFIT if the server or its login cannot complete the load, or the promotion.
  */
 export async function withStandbyLoad<T>(
@@ -141,7 +141,7 @@ export async function withStandbyLoad<T>(
     ]
     const notes = await describeMissingPasswords(base, plan.newRoles)
 
-    // The login owns the objects of the standby, so it stays, with a new password for each run.
+    // The login owns the objects of the standby, so it is kept, with a new password for each run.
     login = await openLoadLogin(base, prepared, { keepsRole: true })
     const load = { ...base, login: { ...login, drop: async () => {} } }
     if (standby) {
@@ -187,7 +187,7 @@ export function listMissingBeforePromotion({
 /**
  * Compares the rows and the definitions of a standby with its recovery point.
  *
- * @param problems - Those of the load, if it has just ended.
+ * @param problems - The problems of the load, if it has just ended.
  * @returns The tables that are missing, and warnings about all differences that the plan or the setting
  *   `skipUnrestorable` allows.
  * @throws VERIFY_FAILED for any other difference.
@@ -197,7 +197,7 @@ export async function compareStandby(opened: StandbyLoad, problems: LoadProblem[
   const deferred = listDeferredEntries(plan.entries)
   const load = skipEntries(opened.load, ({ id }) => deferred.has(id))
 
-  // The record is no part of the backup.
+  // The record is not part of the backup.
   const { selection } = readRecordedSource(job.manifest)
   const consistency = {
     ...job.manifest.consistency,

@@ -56,7 +56,7 @@ export interface StandbyDetails {
   differences?: StandbyDifference[]
   /** The problems of the load, which explain differences from the backup. */
   problems: LoadProblem[]
-  /** What the standby lacks, and what its promotion has found so far. */
+  /** Warnings about the standby's missing parts, and the warnings of its promotion so far. */
   warnings: Warning[]
   /** Sentences about the roles that were created for the standby. */
   notes: string[]
@@ -115,7 +115,7 @@ export async function savePoint(target: LoadTarget, { manifest, artifacts }: Rea
     const stream = await artifacts.read(artifact)
     if (artifact.role === 'database') return (await readLeadingContents(stream)) ?? Buffer.alloc(0)
     const content = await buffer(stream)
-    // The roles exist by now, and a table is no place for their password hashes.
+    // The roles exist by now, and their password hashes must not be stored in a table.
     return artifact.role === 'globals' ? Buffer.from(content.toString().replace(PASSWORD_CLAUSE, '')) : content
   }
   const files: [string, Buffer][] = [[MANIFEST_FILE, Buffer.from(JSON.stringify(manifest))]]

@@ -1,5 +1,6 @@
 /**
- * Keeps the roles of a standby's server equal to those of the backup, as far as that affects nothing but the standby.
+ * Keeps the roles of a standby's server equal to the roles of the backup, as far as that affects nothing but the
+ * standby.
  */
 import pg from 'pg'
 import type { StandbyDifference } from '../contract/warm-standby.ts'
@@ -116,7 +117,8 @@ async function readBackupRoles(
 }
 
 /**
- * Selects the roles to compare: those that the database uses, their members on either server, and the groups of those.
+ * Selects the roles to compare: the roles that the database uses, their members on either server, and the groups of all
+ * these roles.
  */
 function selectComparedRoles(
   { job, plan, rights }: PlannedStandbyLoad,
@@ -150,7 +152,7 @@ function selectComparedRoles(
 export interface RoleSync {
   /** The names of the compared roles. The next call needs them, to recognize a role that the source has dropped. */
   compared: string[]
-  /** The differences that remain. Those of roles that the database does not use are accepted. */
+  /** The differences that remain. Differences in roles that the database does not use are accepted. */
   differences: StandbyDifference[]
 }
 
@@ -205,7 +207,8 @@ export function syncRoles(
       server = await readServerRoles(client, source, rights.versionNumber)
     }
 
-    // The promotion gives some settings to a role in the database only, and reports those that it cannot give.
+    // The promotion applies some settings to a role in the database only, and reports the settings that it cannot
+    // apply.
     const isPlanned = ({ role, setting }: RoleDifference) =>
       plan.properties.settings.some((it) => it.role === role && it.name === setting)
     // All missing roles are created before any of them gets a member.

@@ -1,4 +1,4 @@
-/** Names the databases of a warm standby, and gives one run at a time access to them. */
+/** Names the databases of a warm standby, and lets only one run at a time access them. */
 import { hash, randomBytes } from 'node:crypto'
 import { mkdir, mkdtemp, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
@@ -71,7 +71,7 @@ export const getScratchRoot = ({ config }: StandbyContext): string => config.scr
 export const formatFolderPrefix = ({ source, connection }: StandbyContext): string =>
   `holdfast-standby-${hashSource(`${source} ${formatAddress(connection)}`)}-`
 
-/** Returns the name that the promotion gives to the standby. */
+/** Returns the name that the promotion assigns to the standby. */
 export const getPromotedName = ({ settings }: StandbyContext, manifest: Manifest): string =>
   settings.database ?? readRecordedSource(manifest).database.name
 
@@ -106,7 +106,7 @@ async function findHolder(
   return row && { pid: row.pid, user: USERS[row.kind] as StandbyUser }
 }
 
-/** Ends a drill of the standby. While a drill copies the standby, nobody can connect to it. */
+/** Ends a drill of the standby. While a drill copies the standby, no client can connect to it. */
 export async function preemptDrill({ connection, source }: StandbyContext): Promise<void> {
   const holder = await findHolder(connection, source)
   if (holder?.user === 'drill') await queryRows(connection, 'select pg_terminate_backend($1)', holder.pid)

@@ -166,7 +166,7 @@ export function readReplacedRows(opened: StandbyLoad, dump: StoredRows, ranges: 
  * Looks up rows of the standby by their keys, and writes them to local files. Changes nothing.
  *
  * @param input - Whether the COPY text that `readInput` yields for a table has whole rows or only their keys.
- * @returns The rows, and the tables that were searched. The blocks have negative IDs, unlike those of a dump.
+ * @returns The rows, and the tables that were searched. The blocks have negative IDs, unlike the blocks of a dump.
  */
 export async function lookUpRows(
   opened: StandbyLoad,

@@ -195,7 +195,7 @@ async function findChanges(opened: StandbyLoad, { details }: Standby): Promise<s
   }
 }
 
-/** Loads a new standby beside the old one, which stays usable until the new one has been compared with the backup. */
+/** Loads a new standby next to the old one, which stays usable until the new one has been compared with the backup. */
 async function rebuildStandby(
   locked: LockedStandby,
   point: ReadablePoint,

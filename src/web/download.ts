@@ -25,7 +25,7 @@ const formatSchema = z
   .enum(SQL_FORMATS)
   .optional()
   .describe('send a PostgreSQL dump as an SQL script: everything, definitions or rows')
-/** The form has an empty value for the archive, and no field if there is no choice. */
+/** The form has an empty value for the archive, and no field if it offers no choice. */
 const formSchema = z.object({ format: formatSchema.or(z.literal('')) }).nullish()
 type PointRequest = FastifyRequest<{ Params: z.infer<typeof paramsSchema> }>
 

@@ -51,7 +51,7 @@ export async function beginOidcSignIn(settings: OidcConfig): Promise<{ url: stri
  * Exchanges the provider's response for a validated ID token. The provider's tokens are not kept.
  *
  * @param requestUrl - The path and query of the request with which the provider sent the browser back.
- * @returns The claims of the ID token, and those of the UserInfo endpoint if the token lacks a claim that the role
+ * @returns The claims of the ID token, and the claims of the UserInfo endpoint if the token lacks a claim that the role
  *   depends on.
  * @throws PROVIDER_UNREACHABLE, UNAUTHENTICATED or SECRET_MISSING.
  */

@@ -21,7 +21,7 @@ export interface OidcAccount {
 /**
  * Returns the recorded name and the account of a user.
  *
- * @param claimSets - The claims of the ID token, followed by those of the UserInfo endpoint if it was asked.
+ * @param claimSets - The claims of the ID token, followed by the claims of the UserInfo endpoint if it was queried.
  */
 export function identifyOidcUser(
   { issuer, groupsClaim }: OidcConfig,

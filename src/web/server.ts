@@ -21,7 +21,7 @@ const SECURITY_HEADERS = {
 const MAX_BODY_BYTES = 64 * 1024
 const RATE_LIMIT = { max: 600, timeWindow: '1 minute' }
 
-/** Prometheus gives up after ten seconds by default, while a call to a Temporal that is down can take a minute. */
+/** Prometheus times out after ten seconds by default, while a call to a Temporal that is down can take a minute. */
 const MAX_SCRAPE_WAIT_MS = 5_000
 
 /**

@@ -100,7 +100,7 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
 const archiveWorker = (host: string) =>
   siteWorker(host, { scheduleToStartTimeout: '6s', startToCloseTimeout: '45s', retry: { maximumAttempts: 1 } })
 
-/** Gives the standby the WAL that only the streamed archive has. Never parks the run. */
+/** Supplies the standby with the WAL that exists only in the streamed archive. Never parks the run. */
 function catchUpFromArchive({ run, plan: { group, to, toHost } }: SwitchJob): Promise<ArchiveCatchUp> {
   const describe = ({ bytes, problem }: ArchiveCatchUp) =>
     `${formatBytes(bytes)} fetched${problem ? `; ${problem}` : ''}`

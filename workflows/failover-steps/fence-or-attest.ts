@@ -144,7 +144,7 @@ async function fenceLostHost(job: SwitchJob): Promise<FenceSummary | undefined> 
 
 /**
  * Retries a failed fence automatically, unless the primary serves clients. Stopping it would start an outage at a time
- * that nobody has chosen, and the standby may no longer be ready.
+ * that no operator has chosen, and the standby may no longer be ready.
  */
 async function finishFence(job: SwitchJob, problem: string): Promise<FenceSummary> {
   const { group, from, fromHost } = job.plan

@@ -79,7 +79,7 @@ export async function protectNewPrimary(
     ({ id }) => (protection.backup = id),
   )
 
-  // With a standby there is no emergency, so a long backup must not degrade the run.
+  // With a standby, the backup is not urgent, so a long backup must not degrade the run.
   const isDone = () => pending.size === 0
   await run.waitCancellably(() => (isUnprotected ? condition(isDone, MAX_WAIT_MS) : condition(isDone)))
   await backupStarted

@@ -106,7 +106,7 @@ export function beginRejoin(job: SwitchJob): () => Promise<RejoinOutcome> {
 
 /**
  * Waits until `site` streams, and then restores synchronous replication on the primary if it was lifted. Degrades the
- * run if it stays lifted.
+ * run if synchronous replication is not restored.
  */
 export async function awaitStreaming(
   { steps, plan }: GroupJob,

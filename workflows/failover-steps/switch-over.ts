@@ -147,7 +147,7 @@ async function completeSwitchOver(
   const finishRejoin = mode === 'planned' && plan.synchronous?.names ? beginRejoin(job) : undefined
 
   run.phase('traffic')
-  // A name server that did not answer for the plan gets one attempt before operators are asked.
+  // A name server that did not answer for the plan gets one attempt before the run asks an operator.
   const dnsWorker = plan.traffic.includes(null) ? controlWith({ retry: { maximumAttempts: 1 } }) : control
   const traffic = await steps.skippable(
     'updateDns',

@@ -63,7 +63,7 @@ export function openDecision(
     await refreshing
   }
   const validator = () => {
-    // A page that stays open must not fill the history, because Temporal terminates a run whose history is too long.
+    // A page that is left open must not fill the history, because Temporal terminates a run whose history is too long.
     if (
       run.view.decision !== decision ||
       Date.parse(decision.expiresAt) <= Date.now() ||

@@ -133,7 +133,7 @@ export const toErrorCode = (
  * Extends a WORKER_UNREACHABLE error with the name of the affected source or group, and the host if known. Returns
  * other errors unchanged.
  *
- * @param alternative - Advice on how to go on without the worker.
+ * @param alternative - Advice on how to continue without the worker.
  */
 export function explainMissingWorker(
   error: unknown,

@@ -4,7 +4,7 @@ import { splitRunContext } from '../../src/contract/run-context.ts'
 import { rootFailure } from './failure.ts'
 import { addTargets } from './run-context.ts'
 
-/** Temporal gives each task to the poll that has waited longest, so this many offers reach several workers. */
+/** Temporal dispatches each task to the poll that has waited longest, so this many offers reach several workers. */
 const MAX_OFFERS = 12
 const PAUSE_MS = 200
 

@@ -15,7 +15,7 @@ const PREEMPT_GRACE_MS = 8_000
 export interface LockState {
   resource: string
   holder?: LockRequest & { since: number; preemptedAt?: number }
-  /** Ordered by priority, and then by arrival. Empty if there is no holder. */
+  /** Ordered by priority, and then by arrival. Empty if the lock is free. */
   waiting: LockRequest[]
 }
 
@@ -96,7 +96,7 @@ export function applyLockEvent(
     grant(next)
   }
 
-  // The holder is asked to stop only once, so that later requests do not extend its grace period.
+  // The holder receives only one request to stop, so that later requests do not extend its grace period.
   const preemptor = waiting[0] && canPreempt(waiting[0], holder) ? waiting[0] : undefined
   if (preemptor && holder.preemptedAt === undefined) {
     holder = { ...holder, preemptedAt: now }

@@ -10,7 +10,7 @@ import type { RestoreJob } from './request.ts'
  * Checks that the worker of every node answers, and registers the rollback of the pause. Call this function before
  * registering the rollback of the data, so that Patroni resumes only after the leader has its old data again.
  *
- * @param hosts - The hosts of all nodes. `job.host` is the one that is restored.
+ * @param hosts - The hosts of all nodes. `job.host` is the host of the restored node.
  * @returns The operations on the cluster, in the order in which a restore calls them.
  */
 export async function preparePatroniForRestore(

@@ -104,8 +104,8 @@ export async function requireNoGreaterLoss(
 }
 
 /**
- * Puts the staged data in place. Returns the name of the restored data, that of the old data if the driver has kept it,
- * and the ISO time by which the old data had stopped accepting writes.
+ * Puts the staged data in place. Returns the name of the restored data, the name of the old data if the driver has kept
+ * it, and the ISO time by which the old data had stopped accepting writes.
  */
 export async function commitData(job: RestoreJob, point: RestorePoint, area: StagingArea, { token }: StagedData) {
   const { run, request } = job

@@ -172,7 +172,7 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
 }
 
 /**
- * Asks whether to back up every 15 minutes. Returns false if there is no terminal.
+ * Asks whether to back up every 15 minutes. Returns false if no terminal is attached.
  *
  * @throws EarlyExit if the user presses Ctrl-C or Ctrl-D.
  */

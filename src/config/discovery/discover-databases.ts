@@ -30,7 +30,7 @@ const COPY_WAIT_MS = 5_000
 const lastListings = new Map<string, { askedAt: string; existing: string[] }>()
 
 /**
- * The services of a configuration whose `sources` are those of `listWrittenSources`, so that a server source has a
+ * The services of a configuration whose `sources` come from `listWrittenSources`, so that a server source has a
  * connection too.
  */
 interface DiscoveryServices {
@@ -39,8 +39,8 @@ interface DiscoveryServices {
 }
 
 /**
- * Gives each new database a source, and marks the databases that were dropped or have come back. Only a server's answer
- * changes its inventory. Safe to run in several processes at once. Never throws.
+ * Adds a source for each new database, and marks the databases that were dropped or have come back. Only a server's
+ * answer changes its inventory. Safe to run in several processes at once. Never throws.
  *
  * @param isReadDue - If false, the repositories are used only if a server differs from its known inventory.
  * @returns The current configuration, which is `previous` itself if nothing has changed, and a message for each server
@@ -174,8 +174,8 @@ async function planInventory(
 }
 
 /**
- * A database with its own connection may be on another server, and one that awaits its recovery is expected to be
- * absent.
+ * A database with its own connection may be on another server, and a database that awaits its recovery is expected to
+ * be absent.
  */
 const isMissing = (settings: LogicalSourceConfig, { existing }: DatabaseListing, database: string): boolean => {
   const { connection, awaitingRecovery } = getDatabaseOverrides(settings, database)
@@ -223,8 +223,8 @@ const isOnServer = async (connection: string, other: string, host: string | unde
   formatAddress(connection) === formatAddress(other) || (host === undefined && isSameServer(connection, other))
 
 /**
- * Returns true if a name has recovery points that are not dumps of this database, such as those of a retired source. If
- * the inventory is lost, this check also gives each database its former name again.
+ * Returns true if a name has recovery points that are not dumps of this database, such as the backups of a retired
+ * source. If the inventory is lost, this check also ensures that each database gets its former name again.
  */
 async function hasBackupsOfOtherData(
   services: DiscoveryServices,

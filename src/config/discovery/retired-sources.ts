@@ -21,7 +21,8 @@ export interface RetiredSource {
    */
   isDump: boolean
   /**
-   * The repositories that have its recovery points, the one with the newest first. Those that did not answer come last.
+   * The repositories that have its recovery points, starting with the repository that has the newest. Repositories that
+   * did not answer come last.
    */
   repositories: string[]
   /** Set if the source may instead be a live database in an unreadable inventory. It can be restored all the same. */
@@ -77,7 +78,7 @@ export async function findRetiredSource(
 }
 
 /**
- * Returns the settings that stand in for those of a retired source: the defaults of a dump, and the scratch directory
+ * Returns substitute settings for a retired source: the defaults of a dump, and the scratch directory
  * of other sources.
  */
 export function buildRetiredSettings(

@@ -33,7 +33,7 @@ export const listWrittenSources = (config: Config): Record<string, SourceConfig>
   ...Object.fromEntries(Array.from(config.serverSources ?? [], ([name, { settings }]) => [name, settings])),
 })
 
-/** Returns the settings that one database has instead of those of its server source. */
+/** Returns the settings with which one database overrides its server source. */
 export const getDatabaseOverrides = (
   { allDatabases }: LogicalSourceConfig,
   database: string,
@@ -92,8 +92,8 @@ export const isDropped = ({ discovered }: Config, source: string): boolean =>
   discovered?.get(source)?.droppedAt !== undefined
 
 /**
- * Gives each database a valid source name that `isFree` accepts. A database whose own name is valid has the first claim
- * to it.
+ * Assigns each database a valid source name that `isFree` accepts. A database whose own name is valid has the first
+ * claim to it.
  *
  * @returns The source names, by database.
  */

@@ -16,7 +16,7 @@ type DigestMethod = (typeof KNOWN_DIGEST_METHODS)[number]
  * A change of a digest needs a new method, and the code of the old one must stay, because its backups are kept for
  * years.
  *
- * @throws UPGRADE_REQUIRED if the method is unknown. Comparing its digests with those of another method would report
+ * @throws UPGRADE_REQUIRED if the method is unknown. Comparing its digests with another method's digests would report
  *   damage.
  */
 export function selectDigestMethod<T>(manifest: Manifest, methods: Partial<Record<DigestMethod, T>>): T {

@@ -38,8 +38,8 @@ export const getBranchKey = ({ systemId, timeline, forks }: TimelinePosition): s
   JSON.stringify([systemId, timeline, forks])
 
 /**
- * Returns the recovery points in the same order, with `fork` set on those that are, or may be, outside the current
- * history of their source. The current history is that of the highest timeline which the records show. Earlier values
+ * Returns the recovery points in the same order, with `fork` set on each point that is, or may be, outside the current
+ * history of their source. The current history is the history of the highest timeline in the records. Earlier values
  * of `fork` are replaced.
  *
  * @param points - Recovery points of any sources, in any order.
@@ -49,7 +49,7 @@ export function markForks<Point extends PointSummary>(
   points: readonly Point[],
   others: readonly PointSummary[] = [],
 ): Point[] {
-  // A backup with an unapplied configuration may be of another server, so it is no evidence.
+  // A backup with an unapplied configuration may come from another server, so it does not count as evidence.
   const evidence = [...points, ...others].filter(({ unappliedConfig }) => !unappliedConfig)
   const positioned = evidence.filter((point): point is PositionedPoint => point.position !== undefined)
   const marks = new Map<PointSummary, ForkMark | undefined>()
@@ -150,8 +150,8 @@ function collectBranches(points: readonly PositionedPoint[]): Map<string, Branch
 }
 
 /**
- * Compares a recovery point on the branch `own` with a branch whose number is no lower. Returns undefined unless they
- * conflict.
+ * Compares a recovery point on the branch `own` with a branch whose number is the same or higher. Returns undefined
+ * unless they conflict.
  */
 function compareWithBranch(
   { position, createdAt }: PositionedPoint,

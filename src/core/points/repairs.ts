@@ -42,7 +42,8 @@ const isReplacedBy = ({ createdAt }: PointSummary, { replacesAfter, at }: Repair
   Date.parse(createdAt) < Date.parse(at)
 
 /**
- * Returns a mark for each recovery point whose data a restore in place has replaced. `points` are those of one source.
+ * Returns a mark for each recovery point whose data a restore in place has replaced. `points` must belong to one
+ * source.
  */
 export function findReplacedPoints(points: readonly PointSummary[]): Map<PointSummary, ForkMark> {
   const regular = points.filter(isRegularBackup)

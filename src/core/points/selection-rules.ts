@@ -133,7 +133,7 @@ function listPointsAt(points: readonly PointSummary[], time: string, toleranceMs
 /**
  * Selects the newest usable backup at or before `time` (ISO 8601), for a source whose later writes cannot be replayed.
  *
- * @param requested - `latest`, the ID that an earlier call returned, or that of a dump that was recovered from WAL.
+ * @param requested - `latest`, the ID that an earlier call returned, or the ID of a dump that was recovered from WAL.
  * @throws TARGET_OUT_OF_RANGE if no backup is that old, or if the time is in the future.
  * @throws INPUT_INVALID if `requested` is another recovery point.
  */

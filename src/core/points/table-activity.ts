@@ -16,7 +16,10 @@ export interface TableCounters {
   parts: Map<string, { digest: string; values?: RowCounters['tables'][string] }>
 }
 
-/** Groups the counters of a manifest by normalized table name. A partitioned table has those of all its partitions. */
+/**
+ * Groups the counters of a manifest by normalized table name. A partitioned table has the counters of all its
+ * partitions.
+ */
 export function groupCounters(
   { tables, partitionParents = {} }: DatabaseContent,
   counters: RowCounters | undefined,

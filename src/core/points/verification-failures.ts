@@ -86,8 +86,8 @@ export const isDamaged = ({ verification }: PointSummary): boolean =>
 export const REPAIRED_CHECK = 'repaired'
 
 /**
- * Returns the records, oldest first, as if repaired damage had never occurred. The objects are then those that earlier
- * verifications have tested, so their results count again. A failed test restore is never omitted.
+ * Returns the records, oldest first, as if repaired damage had never occurred. After a repair, the objects again match
+ * the objects that earlier verifications tested, so those results count again. A failed test restore is never omitted.
  */
 export function omitRepairedFailures(records: readonly VerificationRecord[]): VerificationRecord[] {
   const isRepair = ({ checks }: VerificationRecord) => checks.some(({ id }) => id === REPAIRED_CHECK)

@@ -175,7 +175,7 @@ const shrinkSchema = z.object({
   unit: z.string(),
   before: z.number(),
   after: z.number(),
-  /** Set if the drop is that of one table, and not of the whole source. */
+  /** Set if the size of one table dropped, and not the size of the whole source. */
   table: z.string().optional(),
   /** True if the table is gone. */
   isDropped: z.literal(true).optional(),
@@ -398,7 +398,7 @@ export const checkResultSchema = z.object({
    * not load better.
    */
   hasOtherValues: z.literal(true).optional(),
-  /** Set if the item could not be checked. `ok` is then true, and `actual` gives the reason. */
+  /** Set if the item could not be checked. `ok` is then true, and `actual` contains the reason. */
   isSkipped: z.literal(true).optional(),
   /**
    * For a stored object: when it was last read completely in this repository, and its modification time in the store at

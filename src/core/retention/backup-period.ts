@@ -8,7 +8,7 @@ import { newestFirst } from '../points/selection-rules.ts'
 
 const DAY_MS = 86_400_000
 
-/** A calendar, and what it starts: a backup of a kind, a test restore, or a replication. */
+/** A calendar, and the job that it starts: a backup of a kind, a test restore, or a replication. */
 export interface ScheduledJob {
   calendar: Calendar
   job: PointKind | 'verify' | 'replicate'

@@ -23,7 +23,7 @@ const BYTES_PER_LISTED_OBJECT = 320
 const MAX_KEPT_BACKUPS = 300
 /** At rest, at most one page of the listing is read each minute. */
 const OBJECTS_PER_PAGE = 1_000
-/** The size of a part of an upload, and about that of a segment of a dump. */
+/** The size of a part of an upload, and the approximate size of a segment of a dump. */
 const BYTES_PER_REQUEST = 8 * 1024 ** 2
 
 /** The traffic of one source, and the number of objects that it keeps. */

@@ -92,7 +92,7 @@ export function projectRetainedBytes(
         keep(position)
       }
 
-      // Retention counts all backups and the verified ones, each with and without those of the current day.
+      // Retention counts all backups and the verified ones, each with and without the current day's backups.
       for (const series of [group.series, group.verified])
         for (const until of [now.at, startOfDay(now.at) - 1])
           for (const [rule, startOf] of COUNT_RULES)
@@ -136,8 +136,8 @@ function createTimeline({ backups, lengthMs }: BackupPeriod) {
     findLatest,
 
     /**
-     * Yields the newest backup of each bucket, going back from a time. By default, each backup is a bucket, and there
-     * is no end.
+     * Yields the newest backup of each bucket, going back from a time. By default, each backup is a bucket, and the
+     * number of buckets is unlimited.
      */
     *walk(series: Series, time: number, startOf = (at: number) => at, buckets = Number.POSITIVE_INFINITY) {
       for (let count = 0, until = time; count < buckets; count++) {

@@ -188,8 +188,8 @@ const hasAgeRule = ({ kind }: PointSummary, rules: RetentionRules): boolean =>
   (rules.kinds?.[kind] ?? rules).keepWithin !== undefined
 
 /**
- * Returns all recovery points, and those of each history that may be the current one, with the suffix for their
- * reasons. The rules apply to each list, so a mark can only add to the recovery points that are kept.
+ * Returns all recovery points, and the recovery points of each history that may be the current one, with the suffix for
+ * their reasons. The rules apply to each list, so a mark can only add to the recovery points that are kept.
  */
 function listHistories(points: PointSummary[], now: Date): [suffix: string, points: PointSummary[]][] {
   if (points.every(({ fork }) => !fork)) return [['', points]]

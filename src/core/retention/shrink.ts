@@ -146,7 +146,7 @@ export function listShrinkHolds(points: readonly PointSummary[]): PointSummary[]
   return points.filter(({ id }) => ids.includes(id))
 }
 
-/** Returns the shrunken tables that hold a backup, apart from one that is the subject of the alarm. */
+/** Returns the shrunken tables that hold a backup, except for the table that is the subject of the alarm. */
 export function listOtherTableShrinks(points: readonly PointSummary[]): TableShrink[] {
   const alarm = findUnacceptedShrink(points)
   return listTableShrinks(points).filter(({ table, id }) => table !== alarm?.table || id !== alarm.id)
@@ -241,7 +241,7 @@ export function formatUndoCommand(
  * together.
  */
 export function describeTableShrinks(source: string, shrinks: readonly TableShrink[]): string[] {
-  // The rows of a queue must not be copied back with those of an ordinary table.
+  // The rows of a queue must not be copied back with the rows of an ordinary table.
   const groups = Map.groupBy(shrinks, ({ id, heldId, verdict }) => `${id} ${heldId} ${verdict === 'repeated'}`)
   return [...groups.values()].map((group) => {
     const { id, heldId } = group[0] as TableShrink
@@ -344,7 +344,9 @@ function selectReferences(point: MeasuredPoint, points: readonly PointSummary[])
   return earlier.filter((other, index) => index === 0 || other === dayAgo || ageMs(other, point) < DAY_MS)
 }
 
-/** Returns the other backups of the current history whose sizes are comparable with that of `point`, newest first. */
+/**
+ * Returns the other backups of the current history whose sizes are comparable with the size of `point`, newest first.
+ */
 export const listComparableBackups = (point: MeasuredPoint, points: readonly PointSummary[]): PointSummary[] =>
   listCurrentBackups(points).filter(
     (other) =>

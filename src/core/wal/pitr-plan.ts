@@ -186,7 +186,7 @@ export function choosePitrBase(
   const bases = filterBySystemId(all, options.systemId)
   const timelines = target.timeline === undefined ? listBranchTimelines(archive) : [target.timeline]
   const found = timelines.flatMap((timeline) => findCandidates(goal, timeline, archive, bases))
-  // If a child's copy of the segment with the fork is lost, its parent has the only copy, but is no second history.
+  // If a child's copy of the segment with the fork is lost, its parent has the only copy, but is not a second history.
   const isAncestorOf = ({ timeline: own, window }: TimelineCandidate, timeline: number) =>
     (goal.kind === 'time' || goal.kind === 'endOfLog') &&
     archive.histories[timeline]?.some((fork) => fork.timeline === own && parseLsn(window.to.lsn) <= parseLsn(fork.lsn))

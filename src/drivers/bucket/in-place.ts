@@ -203,8 +203,8 @@ async function applyRestore(job: InPlaceJob, bucket: BucketClient, applyOnce: Ap
 }
 
 /**
- * Returns undefined if the object is missing or unreadable, such as one that was overwritten with a customer key. A
- * write replaces it.
+ * Returns undefined if the object is missing or unreadable, for example because it was overwritten with a customer key.
+ * A write replaces it.
  */
 const headLiveObject = (bucket: BucketClient, key: string) =>
   headObject(bucket, key).catch((error: unknown) => {

@@ -16,7 +16,7 @@ import { openObject } from './read-object.ts'
 
 /**
  * Returns true if the object was encrypted, and is now unencrypted or has lost its KMS key. A change from SSE-S3 to
- * SSE-KMS is no loss.
+ * SSE-KMS is not a loss.
  */
 function hasLostEncryption({ storage: recorded }: BucketObjectInfo, { storage: live }: BucketObjectInfo): boolean {
   if (recorded?.ServerSideEncryption === undefined) return false
@@ -106,8 +106,8 @@ const NOT_READ_BACK: OmissionReason = {
 
 /**
  * Returns a function that selects the written objects to read back. A fault can depend on a single value, so it selects
- * every object that has more attributes than a content type. Of the others, it selects one for each content type and
- * way of writing, which saves two requests for most objects of a typical bucket.
+ * every object that has more attributes than a content type. Among the other objects, it selects one for each content
+ * type and way of writing, which saves two requests for most objects of a typical bucket.
  */
 export function createReadBackFilter({ config }: BucketClient): (entry: BucketObjectInfo) => boolean {
   const sampled = new Set<string>()

@@ -36,9 +36,9 @@ const toWrittenObject = ({ ETag, VersionId }: { ETag?: string; VersionId?: strin
 })
 
 /**
- * Calls `write` with `storage`. If the store rejects the request, for example because the KMS key is lost, tries it
- * with fewer settings and finally with the bucket's defaults, because the data matters more. The caller must check
- * which settings the object has.
+ * Calls `write` with `storage`. If the store rejects the request, for example because the KMS key is lost, retries with
+ * fewer settings and finally with the bucket's defaults, because the data matters more. The caller must check which
+ * settings the object has.
  *
  * @param canRepeat - Returns false once `write` has consumed data that it cannot read again.
  */

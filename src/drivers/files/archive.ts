@@ -250,9 +250,9 @@ async function* readMember(
 }
 
 /**
- * Returns the identity of a path that tar has read, if it is still that of the walk. After a parent directory was
- * swapped, tar may have read another file with the same size and modification time. The original file is unchanged, and
- * returns if the swap is undone.
+ * Returns the identity of a path that tar has read, if it has not changed since the directory walk. After a parent
+ * directory was swapped, tar may have read another file with the same size and modification time. The original file is
+ * unchanged, and returns if the swap is undone.
  */
 function confirmIdentity(root: string, { entry, identity, isScanned }: PlannedPath): string | undefined {
   const current = statFile(root, entry.path)

@@ -77,7 +77,7 @@ export async function requireSpace(folder: string, job: TreeReadJob): Promise<vo
   const { files = 0, folders = 0 } = job.manifest.inventory?.['tree'] ?? {}
   if ((await readFreeBytes(folder)) >= job.manifest.sizeBytes + BLOCK_BYTES * (Number(files) + Number(folders))) return
 
-  // The manifest gives only an upper bound. The exact figure needs the index.
+  // The manifest provides only an upper bound. The exact figure needs the index.
   const { isExtracted } = await resolveRequestedPaths(job, () => streamIndex(job))
   let blocks = 0
   for await (const { path, type, size, tarBytes = size } of streamIndex(job))

@@ -19,7 +19,7 @@ export async function listMounts(root: string): Promise<BytePath[]> {
 
 /**
  * Returns a digest that changes if a file system of the tree is replaced, even by a copy on the same device. Linux
- * gives each medium, such as the image of a loop device, a new `diskseq`. That number restarts at a reboot, so the
+ * assigns each medium, such as the image of a loop device, a new `diskseq`. That number restarts at a reboot, so the
  * digest also changes then.
  *
  * @see https://www.kernel.org/doc/Documentation/ABI/stable/sysfs-block

@@ -125,7 +125,7 @@ async function mapAccounts(kind: AccountKind, recorded: { id: number; name: stri
     if (found !== undefined) continue
     const other = await findName(id)
     if (name === null) {
-      // The ID may be that of an account in a container, which needs it unchanged.
+      // The ID may belong to an account in a container, which needs it unchanged.
       const problem = `the ${kind} ID ${id} had no name at the time of the backup, and belongs to ${other} on this machine`
       if (other !== undefined)
         problems.push(`${problem}. If ${other} must not have its files, run: ${formatChown(id, 'OWNER')}`)

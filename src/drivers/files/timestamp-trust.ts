@@ -104,7 +104,7 @@ function collectFingerprints(write?: (bytes: Buffer) => void) {
   )
 }
 
-/** Collects the fingerprints of a full backup. `previous` has those of each backup of the previous chain. */
+/** Collects the fingerprints of a full backup. `previous` has the fingerprints of each backup of the previous chain. */
 function recordFingerprints(
   state: TrustState,
   previous: readonly Buffer[],
@@ -130,7 +130,7 @@ function recordFingerprints(
 interface ChainFingerprints {
   /** The fingerprints of each backup of the chain. */
   stored: readonly Buffer[]
-  /** Those of the backups whose unconfirmed paths no other backup has read yet. */
+  /** The fingerprints of the backups whose unconfirmed paths no other backup has read yet. */
   unconfirmed: readonly Buffer[]
   added: FingerprintCollector
 }

@@ -108,8 +108,9 @@ async function checkPreconditions(job: Omit<NatsRestoreJob, 'dir'>, js: JetStrea
 }
 
 /**
- * Lists the live consumers that the recovery point does not have as durable consumers, such as those of key-value
- * watchers. Their clients keep their own position, and wait there although the restore sets the stream's sequence back.
+ * Lists the live consumers that the recovery point does not have as durable consumers, such as the consumers of
+ * key-value watchers. Their clients keep their own position, and wait there although the restore sets the stream's
+ * sequence back.
  */
 async function listLostConsumers(
   { manifest }: Pick<NatsRestoreJob, 'manifest'>,

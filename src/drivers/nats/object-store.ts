@@ -83,8 +83,8 @@ export const INCOMPLETE_OBJECT: OmissionReason = {
 }
 
 /**
- * Returns the names of the objects that already lack chunks in a live stream, of those that were published up to
- * `lastSeq`.
+ * Returns the names of the objects that already lack chunks in a live stream. Only objects that were published up to
+ * `lastSeq` are checked.
  */
 export async function listIncompleteObjects(
   job: DriverContext,

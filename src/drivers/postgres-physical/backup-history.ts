@@ -37,8 +37,8 @@ export async function describeHistory(
 }
 
 /**
- * Returns the highest timeline with archived WAL, if its number is at least that of `position` and its history lacks
- * that position.
+ * Returns the highest timeline with archived WAL, if its number is at least the timeline of `position` and its history
+ * lacks that position.
  */
 function findRivalTimeline(listing: WalArchiveListing, position: TimelinePosition): TimelineSighting | undefined {
   const newest = findNewestTimeline(listing, position.systemId)

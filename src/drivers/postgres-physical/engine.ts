@@ -123,7 +123,7 @@ export interface InstanceDirs {
   workDir: string
 }
 
-/** A cluster in which the tables of some databases are sparse files of zeros. Nobody may connect to those. */
+/** A cluster in which the tables of some databases are sparse files of zeros. Never connect to those databases. */
 export interface ClusterPart {
   /** The OIDs of those databases. */
   omitted: number[]

@@ -428,7 +428,7 @@ async function checkRecoveredServer(
   started: ServerStartResult,
 ): Promise<Warning[]> {
   const { dataDir } = getLiveCluster(job)
-  // Replay creates new tablespaces inside the data directory. They stay there unless the replaced cluster had a
+  // Replay creates new tablespaces inside the data directory. They remain in it unless the replaced cluster had a
   // location for them.
   const tablespaces = (await readdir(join(dataDir, 'pg_tblspc'), { withFileTypes: true }))
     .filter((entry) => entry.isDirectory())

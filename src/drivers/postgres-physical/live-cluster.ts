@@ -100,8 +100,8 @@ export async function requireWritableAsOwner({ dataDir, mountPoint, osUser }: Li
 }
 
 /**
- * Gives the job of a Patroni node the commands that stop and start its server while Patroni is paused. Returns other
- * jobs unchanged.
+ * Extends the job of a Patroni node with the commands that stop and start its server while Patroni is paused. Returns
+ * other jobs unchanged.
  */
 export async function addPgCtlService<J extends { config: PhysicalSourceConfig; manifest: Manifest }>(
   job: J,

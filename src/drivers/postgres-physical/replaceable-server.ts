@@ -26,7 +26,7 @@ import {
  *
  * @param options - With `isPaused`, a Patroni cluster must already be paused.
  * @throws SOURCE_UNFIT if a cluster manager that Holdfast cannot control manages the server, or has left its files.
- * @throws WRONG_HOST if the data directory is not that of the source's server.
+ * @throws WRONG_HOST if the data directory does not belong to the source's server.
  */
 export async function requireReplaceableServer(cluster: LiveCluster, { isPaused = false } = {}): Promise<void> {
   const server = await identifyServer(cluster.connection, cluster.dataDir)
@@ -58,7 +58,7 @@ async function requireNoManager({ dataDir, connection, service }: LiveCluster, i
   )
 }
 
-/** Every member must be known and reachable, because one that keeps the old data can become the leader later. */
+/** Every member must be known and reachable, because a member that keeps the old data can become the leader later. */
 async function requireControlledPatroni(
   { host, dataDir, configDir, patroniNodes = [] }: LiveCluster,
   mustBePaused: boolean,

@@ -4,7 +4,7 @@
  * With `recovery_target_time`, PostgreSQL replays every record before the first commit after the target. That includes
  * changes that do not wait for their commit, such as DROP DATABASE, DROP TABLESPACE and `setval`. Holdfast instead
  * stops right after the last transaction record (commit, abort or prepare) from before the target, because only these
- * records prove when the preceding WAL was written.
+ * records establish when the preceding WAL was written.
  */
 import { errors } from '../../core/errors.ts'
 import { formatLsn, parseLsn, segmentNumberAt } from '../../core/wal/lsns.ts'

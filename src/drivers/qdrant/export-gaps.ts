@@ -1,4 +1,6 @@
-/** Tells the omissions that affect only the exports of a recovery point from those that affect its snapshots too. */
+/**
+ * Separates the omissions that affect only a recovery point's exports from omissions that also affect its snapshots.
+ */
 import { isDegrading, omissionLines, omissionWarnings } from '../../core/points/omissions.ts'
 import type { Omission } from '../../core/records/schemas.ts'
 import type { RestoreOutput } from '../../driver-kit/job.ts'

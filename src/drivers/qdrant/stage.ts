@@ -88,9 +88,9 @@ export async function stageCollections(job: QdrantRestoreJob): Promise<StageResu
 }
 
 /**
- * Returns the aliases that point to each restored collection after the restore, and the `moves` of those that exist
- * now. An alias belongs to the collection that had it in the backup. If that collection is not restored, the alias
- * belongs to its current collection.
+ * Returns the aliases that point to each restored collection after the restore, and the `moves` of the aliases that
+ * exist now. An alias belongs to the collection that had it in the backup. If that collection is not restored, the
+ * alias belongs to its current collection.
  */
 export async function planAliases(job: Omit<QdrantRestoreJob, 'dir'>, liveAliases: readonly CollectionAlias[]) {
   const collections = selectCollectionsToRestore(job.manifest, job.options)

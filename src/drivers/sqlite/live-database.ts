@@ -22,7 +22,7 @@ export async function statDatabase(path: string): Promise<Stats | undefined> {
       object: path,
       next: 'set path to the database file',
     })
-  // SQLite gives new -wal and -shm files to the database's owner only if it runs as root. Another user's files would
+  // SQLite assigns new -wal and -shm files to the database's owner only if it runs as root. Another user's files would
   // block the application.
   if (file && ![0, file.uid].includes(process.geteuid?.() ?? 0))
     throw errors.sourceUnfit(`Cannot open ${path}: it belongs to another user (uid ${file.uid})`, {

@@ -7,8 +7,8 @@ import { detectClusterManager } from '../../postgres/replication/cluster-manager
 import { querySite, type Site } from '../site.ts'
 
 /**
- * Returns the cluster manager of a site, if it has one that Holdfast is not configured to control. Files are only found
- * on the site's host. Never throws.
+ * Returns the cluster manager of a site, if the site has a manager and Holdfast is not configured to control it. Files
+ * are only found on the site's host. Never throws.
  *
  * @param isRunning - If false, the server's sessions are not checked.
  */

@@ -261,8 +261,8 @@ async function tryStartService(site: Site, epoch: number) {
 }
 
 /**
- * Starts the server's program as Patroni would. Patroni's service starts even if its server cannot, so it would prove
- * nothing.
+ * Starts the server's program as Patroni would. Patroni's service starts even if its server cannot, so starting the
+ * service would be inconclusive.
  */
 function tryStartServer(site: Site) {
   const args = ['-D', site.dataDir, `--config-file=${join(site.configDir ?? site.dataDir, 'postgresql.conf')}`]

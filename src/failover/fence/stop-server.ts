@@ -182,7 +182,7 @@ export async function isServerStayingUp(site: Site): Promise<boolean> {
 }
 
 /**
- * Polls `check` after the start of a server, and returns its result. The wait goes on while the server replays WAL
+ * Polls `check` after the start of a server, and returns its result. The wait continues while the server replays WAL
  * before it accepts connections, as after a crash.
  *
  * @throws PROCESS_TIMEOUT after `timeoutMs` without a further WAL segment.
@@ -192,7 +192,8 @@ export function awaitServerStart<T>(
   check: () => Promise<T | false>,
   options: { timeoutMs: number; label: string },
 ): Promise<T> {
-  // Only the furthest segment counts, without its timeline, because a standby that lacks WAL tries the same ones again.
+  // Only the furthest segment counts, without its timeline, because a standby that lacks WAL requests the same segments
+  // again.
   let furthest = ''
   const poll = async () => {
     const result = await check()

@@ -96,7 +96,7 @@ export async function demoteCluster(node: PatroniSite, primary: Site, epoch: num
     // Configuration validation ensures that all nodes have this port.
     'standby_cluster.port': primary.port,
     'standby_cluster.primary_slot_name': slot,
-    // Nobody reads from this slot in a standby cluster, so it would keep WAL for ever.
+    // No receiver reads from this slot in a standby cluster, so it would keep WAL for ever.
     [`slots.${slot}`]: null,
     pause: null,
   })
@@ -124,7 +124,7 @@ export async function addPermanentSlot(primary: PatroniSite): Promise<void> {
 }
 
 /**
- * Returns true if the configuration that Patroni last saved on this node is that of a standby cluster. Works while
+ * Returns true if the configuration that Patroni last saved on this node describes a standby cluster. Works while
  * Patroni is stopped.
  */
 export async function isInStandbyCluster({ dataDir }: Site): Promise<boolean> {

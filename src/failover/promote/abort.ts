@@ -39,7 +39,7 @@ export async function revokePromotion(
   { patienceMs }: { patienceMs?: number } = {},
 ): Promise<RevokeResult> {
   const { killed } = await raiseEpoch(site, to, { patienceMs })
-  // Patroni promotes a node as soon as its configuration allows it, so there is no pending request to discard.
+  // Patroni promotes a node as soon as its configuration allows it, so no pending request has to be discarded.
   if (isPatroni(site))
     return { epoch: to, killed, restarted: false, promoted: !(await readClusterConfig(site)).standby_cluster }
   await resumeRestoreCommand(site)

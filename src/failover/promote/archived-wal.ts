@@ -109,7 +109,7 @@ async function* copySegments(standby: Site, archive: ArchiveReader, ownEnd: stri
  * Replaces the standby's segment with a download, unless it has those bytes already. A standby that was restarted may
  * have more WAL than it reports.
  *
- * @param lengths - The bytes of the segment that the standby has reported, and those that the archive has.
+ * @param lengths - The length of the segment in bytes, as reported by the standby and as stored in the archive.
  */
 async function replaceIfLonger(
   { dataDir, osUser, name, signal }: Site,

@@ -142,7 +142,7 @@ export async function isPromoted(site: Site): Promise<boolean> {
   return !(await pathExists(join(site.dataDir, 'standby.signal')))
 }
 
-/** PostgreSQL first replays all WAL that it can get, so the wait goes on while the replay advances. */
+/** PostgreSQL first replays all WAL that it can get, so the wait continues while the replay advances. */
 function awaitEndOfRecovery(site: Site, timeoutMs: number) {
   let replayedLsn: string | undefined
   const readIfPromoted = async () => {

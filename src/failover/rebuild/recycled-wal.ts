@@ -1,6 +1,6 @@
 /**
- * Gives a rewound site the WAL that the primary has recycled since the failover. A standby without a `restore_command`
- * would wait for that WAL for ever, and so would one whose archive lacks it.
+ * Supplies a rewound site with the WAL that the primary has recycled since the failover. A standby without a
+ * `restore_command` would wait for that WAL for ever, and so would a standby whose archive lacks it.
  */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'

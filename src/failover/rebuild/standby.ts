@@ -213,8 +213,8 @@ const readAutoConf = async (dir: string) =>
   removeLiftLines(await readFile(join(dir, 'postgresql.auto.conf'), 'utf8').catch(ifMissing('')))
 
 /**
- * Builds postgresql.auto.conf for a site that has lost its own. Of the primary's settings in `dir`, only the
- * synchronous ones are kept.
+ * Builds postgresql.auto.conf for a site that has lost its own. Only the `synchronous_*` settings are kept from the
+ * primary's settings in `dir`.
  */
 async function buildAutoConf(site: Site, dir: string): Promise<string> {
   const inherited = (await readAutoConf(dir)).split('\n').filter((line) => /^\s*synchronous_/.test(line))

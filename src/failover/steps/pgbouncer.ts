@@ -129,7 +129,8 @@ export const pgbouncerStep: StepType<Step> = {
 async function pause(step: Step, admin: Client): Promise<string> {
   const { database, drainTimeout } = step
 
-  // Once anybody has used WAIT_CLOSE, PgBouncer 1.26.1 answers PAUSE at once, so its reply is no evidence.
+  // Once any client has used WAIT_CLOSE, PgBouncer 1.26.1 answers PAUSE at once, so its reply does not show that the
+  // pool is drained.
   let reply: Promise<unknown> | undefined
   const isDrained = async () => {
     reply ??= admin.query(`PAUSE "${database}"`)

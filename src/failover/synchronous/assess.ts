@@ -141,7 +141,8 @@ export function findUnconfirmedCommits(from: string, to: string, primary: Synchr
 /**
  * Decides whether the standby has every commit that the failed primary acknowledged.
  *
- * @returns `isConfirmed`, and a text with the assumptions of the proof or the reason why there is none.
+ * @returns `isConfirmed`, and a text with the assumptions behind the confirmation, or the reason why it cannot be
+ *   confirmed.
  */
 export function assessCommitLoss(input: SynchronousInput, now = Date.now()): { isConfirmed: boolean; text: string } {
   const { group, from, to, facts } = input

@@ -129,7 +129,8 @@ async function findFenceCause(
 
 /**
  * Like `findFenceCause`, for any node of a Patroni cluster, because Patroni can promote a replica at any time.
- * Timelines are no evidence here, so only a promotion by Holdfast counts that this cluster has not taken part in.
+ * Timelines are inconclusive here, so the only evidence is a promotion by Holdfast that this cluster did not take part
+ * in.
  */
 async function findNodeFenceCause(
   node: Site,

@@ -160,7 +160,7 @@ function describeOutage({ group, probes, openSwitch }: ProbeRound, since: string
       command: check,
     }
   }
-  // The loss cannot be measured without the primary. The plan shows the approver what is known about it.
+  // The loss cannot be measured without the primary. The plan shows the approver the known facts about the loss.
   const failover = standby
     ? `holdfast failover ${group} --accept-loss --reason '${lost} is ${state}' --to ${standby}`
     : check

@@ -43,7 +43,7 @@ export async function probeSite(site: Site): Promise<SiteProbe> {
   const probes = await Promise.all(listNodes(site).map(probeServer))
   const [best] = probes.toSorted((a, b) => STATES_BY_RANK.indexOf(a.state) - STATES_BY_RANK.indexOf(b.state))
   const promotedEpoch = Math.max(...probes.map((probe) => probe.promotedEpoch ?? 0)) || undefined
-  // Patroni starts a timeline with each election, so a later timeline is no evidence that a site replaced the other.
+  // Patroni starts a timeline with each election, so a later timeline does not show that one site replaced the other.
   return { ...(best as SiteProbe), forks: undefined, promotedEpoch }
 }
 

@@ -107,7 +107,7 @@ export function summarizeBackups({ sources }: Config, runs: readonly PeriodRun[]
 /**
  * Groups the failed runs by job, repositories and error code, without the runs that drills started. `resolvedAt` is the
  * first success of the same job in those repositories after the group's last failure. A verification must also be as
- * deep as those that failed.
+ * deep as the failed verifications.
  */
 export function summarizeFailures(config: Config, runs: readonly PeriodRun[]) {
   const jobs = runs.filter(({ workflow, workflowId }) => !isPartOfDrill(workflow, workflowId))

@@ -58,8 +58,8 @@ export function compareTestsWithSchedules(
 }
 
 /**
- * Returns the runs of a drill, oldest first. A run that ended before it was due, such as one whose notice failed, is
- * dated to its due time.
+ * Returns the runs of a drill, oldest first. A run that ended before it was due, for example because its notice failed,
+ * is dated to its due time.
  */
 const listDrillRuns = (runs: readonly PeriodRun[], name: string, { until }: Period): PeriodRun[] =>
   runs

@@ -35,7 +35,7 @@ export interface RunReport extends Omit<RunFindings, 'followUps'> {
   requestedBy?: string
   schedule?: string
   reason?: string
-  /** The accepted approvals and confirmations, including those of child runs. */
+  /** The accepted approvals and confirmations, from this run and its child runs. */
   approvals: { actor: string; at: string; reason?: string; run?: string }[]
   plan?: RunTrace['plan']
   failure?: RunTrace['failure'] & { code?: string }

@@ -39,8 +39,9 @@ export function findUnresolvedBackupFailure(
 }
 
 /**
- * Returns the ISO time at which the last repository check ended, or the last run of `type` for `source` if that is later.
- * Returns an empty string if there is none. What was read of the source before that time may be outdated.
+ * Returns the ISO time at which the last repository check ended, or the last run of `type` for `source` if that is
+ * later. Returns an empty string if there is none. Data that was read about the source before that time may be
+ * outdated.
  */
 export const findLastCheckOrRunEnd = (runs: readonly RunListing[], type: string, source: string): string =>
   runs

@@ -96,7 +96,7 @@ export interface SourceFacts extends SourceStatus {
   failedVerification?: string
   /**
    * The newest verified recovery point, with its creation time. If a warm standby has verified it, `fromScratchAt` is
-   * the time of the newest one that a verification from scratch has passed.
+   * the time of the newest recovery point that has passed a verification from scratch.
    */
   verified?: { id: string; at: string; fromScratchAt?: string }
   warmStandby?: WarmStandbyStatus

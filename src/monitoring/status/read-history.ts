@@ -19,7 +19,7 @@ export function findDrop({ discovered }: Config, source: string): HistoryInput['
 }
 
 interface HistoryQuery {
-  /** Limits the recovery points to those of one repository. */
+  /** Includes only the recovery points in this repository. */
   repository?: string
   /** Set on a database host, which reads its pgBackRest repositories itself. */
   host?: string

@@ -29,7 +29,7 @@ export interface SourceStatus extends ObjectiveStatus {
    * equally or more thorough verification.
    */
   failed?: string[]
-  /** Those of `failed` whose stored objects are damaged or missing. */
+  /** The entries of `failed` whose stored objects are damaged or missing. */
   damaged?: string[]
   /** A sudden drop in the size of the source, if an operator has not yet accepted it as intended. */
   shrink?: Shrink
@@ -91,7 +91,7 @@ interface ObjectiveStatus {
   defaultLossSeconds?: number
   /** The time that the test restore of the newest verified recovery point took, including its checks. */
   restoreSeconds?: number
-  /** The estimated time to promote the warm standby, if the source has one that is up to date. */
+  /** The estimated time to promote the warm standby, if the source has an up-to-date standby. */
   promotionSeconds?: number
   /** The configured recovery point objective. `rtoSeconds` is the recovery time objective. */
   rpoSeconds?: number

@@ -262,7 +262,7 @@ interface InspectionRequest {
 }
 
 /**
- * Sets `replacedAt` on the windows of earlier timelines. An old primary can go on archiving after a failover, to a
+ * Sets `replacedAt` on the windows of earlier timelines. An old primary can continue to archive after a failover, to a
  * repository that has not received the new timeline.
  */
 function markReplacedWindows(

@@ -36,8 +36,8 @@ const DAY_MS = 86_400_000
 export type PointWithCost = LocatedPoint & {
   /**
    * The bytes that `point delete` and the next prune free in each repository that holds the recovery point: its own
-   * stored bytes, and those of the backups that are only kept for it. 0 if the deletion would be refused. Object locks
-   * are not considered.
+   * stored bytes, and the bytes of the backups that are only kept for it. 0 if the deletion would be refused. Object
+   * locks are not considered.
    */
   freedBytes: Record<string, number>
 }
@@ -195,7 +195,7 @@ function getIntervalMs(text: string): number {
   return (7 * DAY_MS) / week.length
 }
 
-/** Describes the reads of a source's backups in its own repository, or in that of `replica`. */
+/** Describes the reads of a source's backups in its own repository, or in the repository of `replica`. */
 function describeReads(settings: SourceConfig, replica: ReplicaSettings | undefined): ReadPattern {
   if (replica) {
     const readBackMs = Math.max(DAY_MS, replica.schedule ? getIntervalMs(replica.schedule.calendar) : 0)

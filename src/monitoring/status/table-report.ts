@@ -82,7 +82,7 @@ export async function readTableReport(
 export const formatActivity = ({ activity }: TableState): string[] =>
   [activity?.inserted, activity?.updated, activity?.deleted].map((rows) => rows?.toLocaleString('en') ?? '?')
 
-/** Describes what is remarkable about a table in one recovery point, compared with the one before. */
+/** Describes the notable changes of a table in one recovery point, compared with the previous recovery point. */
 export function describeTableState(
   state: TableState,
   previous: TableState | undefined,

@@ -5,8 +5,9 @@ import { type Client, queryRows } from '../connection/client.ts'
 import { FIRST_USER_OID } from '../restore/dependencies.ts'
 
 /**
- * Resetting the counters of the database, or of one table, sets the reset time of the database. That of the background
- * writer is set by initdb and by every recovery, so it also changes with a crash, a promotion or another server.
+ * Resetting the counters of the database, or of one table, sets the reset time of the database. The reset time of the
+ * background writer is set by initdb and by every recovery, so it also changes with a crash, a promotion or another
+ * server.
  */
 const COUNTERS_SQL = `select
     format('%s/%s/%s', d.oid, extract(epoch from pg_stat_get_db_stat_reset_time(d.oid)),

@@ -33,8 +33,8 @@ export interface TableSelection {
 }
 
 /**
- * The objects that pg_dump is asked for. If `tables` is set, `schemas` only names their schemas, which such a dump does
- * not create.
+ * The objects that pg_dump is instructed to dump. If `tables` is set, `schemas` only names their schemas, which such a
+ * dump does not create.
  */
 export interface DumpSelection extends TableSelection {
   /** Patterns for pg_dump's `--extension` and `--exclude-table-data` options. */

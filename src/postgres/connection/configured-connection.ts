@@ -56,7 +56,7 @@ const signLogin = (id: string, { user, password }: ConnectionParams): string => 
 
 /**
  * Returns the parameters with the current user and password of their command. A string in which other code has replaced
- * the login, such as that of a temporary role, is returned unchanged.
+ * the login, for example with a temporary role, is returned unchanged.
  *
  * @param notBefore - As in `resolveSecret`.
  */
@@ -76,7 +76,7 @@ export function getBastion({ holdfast_ssh: id }: ConnectionParams): SshHost | un
 }
 
 /**
- * Returns the running tunnel to the only server of `params`, or undefined if there is no bastion. Throws
+ * Returns the running tunnel to the only server of `params`, or undefined if no bastion is configured. Throws
  * SOURCE_UNREACHABLE.
  */
 export async function startTunnel(params: ConnectionParams, signal?: AbortSignal): Promise<SshTunnel | undefined> {

@@ -11,7 +11,7 @@ import type { ConnectionParams } from './connection-parameters.ts'
 
 /**
  * A symbolic link in the socket directory, whose target is the name of a superuser. Restored code can write to that
- * directory, and could replace a regular file with one that blocks its reader.
+ * directory, and could replace a regular file with a special file that blocks its reader.
  */
 const SUPERUSER_LINK = 'holdfast-superuser'
 

@@ -9,7 +9,7 @@ import { getHomeDir } from '../../util/process/command.ts'
 import type { ConnectionParams } from './connection-parameters.ts'
 import { throwUnreadable } from './tls-options.ts'
 
-/** Returns the password of the connection, or else that of the first matching line of its password file. */
+/** Returns the password of the connection, or else the password in the first matching line of its password file. */
 export async function findPassword(params: ConnectionParams): Promise<string | undefined> {
   if (params['password'] !== undefined) return params['password']
   const path = params['passfile'] || (await findDefaultFile(params))

@@ -52,7 +52,7 @@ const PROBE_VALID_MS = 60_000
 const PROBE_ROUNDS = 8
 
 /**
- * Checks that a pooler gives `client` a server session of its own. No pooler reports its mode to a client, so two
+ * Checks that a pooler assigns `client` a dedicated server session. No pooler reports its mode to a client, so two
  * clients take turns to ask for their server process. In transaction mode, they share a process or change processes.
  * The probe changes no session state.
  *

@@ -21,7 +21,7 @@ export interface ServerState {
 
 export interface SelectionOptions {
   /**
-   * `primary` overrides `target_session_attrs`. `prefer-primary` applies that parameter only if there is no primary.
+   * `primary` overrides `target_session_attrs`. `prefer-primary` applies that parameter only if no primary is found.
    */
   role?: 'primary' | 'prefer-primary'
   signal?: AbortSignal

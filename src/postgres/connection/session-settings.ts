@@ -127,7 +127,7 @@ function appendSettings(params: ConnectionParams, settings: Readonly<Record<stri
 export const startupOptions = (params: ConnectionParams): string =>
   appendSettings(params, { ...STARTUP_SETTINGS, ...deadClientSettings(), [OPTIONS_MARKER]: 'own' })
 
-/** Returns the parameters that the current watchdog gives a session, for a thread that has no watchdog. */
+/** Returns the parameters that the current watchdog sets for a session, for a thread that has no watchdog. */
 export function getWatchedParameters(connection: string): ConnectionParams {
   const application_name = sessionName(connection)
   // A pooler rejects options.

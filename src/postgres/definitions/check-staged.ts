@@ -74,7 +74,7 @@ export async function checkLoadedDefinitions(
   return toChecks(await removePrintingDifferences(staged.load, { contents: staged.contents, entries }, loaded))
 }
 
-/** Names every object that a load with known failures lacks, apart from those that the plan has named. */
+/** Names every object that a load with known failures lacks, except for the objects that the plan has named. */
 export async function listMissingObjects(staged: StagedLoad, found: readonly TocEntry[]): Promise<string[]> {
   const { differences } = await diffWithBackup(staged, found)
   return differences

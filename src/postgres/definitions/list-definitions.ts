@@ -111,7 +111,7 @@ export const hasSameText = (one: Definition | undefined, other: Definition | und
 
 /**
  * Returns the SHA-256 of all definitions, in hexadecimal. It ignores what a restore may change, such as whether a
- * constraint is validated, so equal digests do not prove that two dumps create the same objects.
+ * constraint is validated, so equal digests do not guarantee that two dumps create the same objects.
  */
 export function hashDefinitions(definitions: Definitions): string {
   const lines = Array.from(definitions, ([key, { owner, text }]) => JSON.stringify([key, owner, unquoteKeywords(text)]))

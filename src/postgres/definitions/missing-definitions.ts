@@ -28,7 +28,7 @@ const CHECKED_KINDS = /CONSTRAINT$|^INDEX$|TRIGGER$|^RULE$|^POLICY$|ROW SECURITY
 const DOMAIN_CHECK = sqlPattern(/^\tCONSTRAINT (<name>) CHECK .*?(?=;?$)/gm)
 
 /**
- * Lists the objects with the names that pg_dump gives to their entries, in the encoding `$1`. An index on a partitioned
+ * Lists the objects with the names that pg_dump uses for their entries, in the encoding `$1`. An index on a partitioned
  * table is invalid until all partitions have theirs, also on the source.
  */
 const OBJECTS_SQL = `select kind, convert_to(coalesce(nspname, ''), encoding) as schema, convert_to(name, encoding) as name from (
@@ -67,8 +67,8 @@ function listObjects(entry: TocEntry): { kind: string; name: string; sql: string
 
 /**
  * Returns the constraints, indexes, triggers, rules and policies that the loaded database should have, and lacks.
- * Ignores the entries that the load skips, and those that the plan allows the server to refuse, because the plan has
- * its own warnings about them.
+ * Ignores the entries that the load skips, and the entries that the plan allows the server to refuse, because the plan
+ * has its own warnings about them.
  *
  * @throws SOURCE_UNREACHABLE if the connection fails.
  */

@@ -41,7 +41,7 @@ export async function removePrintingDifferences(
   backup: BackupDefinitions,
   differences: readonly DefinitionDifference[],
 ) {
-  // It is usually enough to create the differing objects and those that they need.
+  // It is usually enough to create the differing objects and their dependencies.
   const byId = new Map(backup.entries.map((entry) => [entry.id, entry]))
   const differing = differences.flatMap(({ type, definition }) => (type === 'text' ? definition.entry : []))
   let remaining = differences

@@ -82,7 +82,7 @@ export function digestColumns(columns: readonly Column[]): Record<string, string
   )
 }
 
-/** Returns the names and types of the columns by table. A partition has those of its parent. */
+/** Returns the names and types of the columns by table. A partition has the columns of its parent. */
 export const listColumnTypes = (columns: readonly Column[]) =>
   groupColumnTypes(columns.filter(({ isPartition }) => !isPartition))
 

@@ -184,7 +184,7 @@ async function scanRows(
       const written = { table, path, start, end: start, digest: new RowDigest() }
       for await (const selected of visitRows(reader.stream(bytes), { sums, salt }, visit)) {
         if (!file) continue
-        // The size of the difference is not known in advance, and the disk may be that of the live server.
+        // The size of the difference is not known in advance, and the live server may use the same disk.
         await requireFreeSpace(dirname(path), 16 * selected.length, 'compare the rows of two backups')
         await file.writeFile(selected)
         written.digest.updateFrom(selected)

@@ -39,8 +39,8 @@ interface DumpedSnapshot {
  * Records the omissions of a dump. Runs no user-defined code, and never waits for a table lock.
  *
  * @returns The entries of the dump, as `describeEntry` names them, that cannot be restored because of the selection
- *   (`skipped`), and those that need an extension of the provider (`providerOnly`). `skippedExtensions` names those
- *   extensions.
+ *   (`skipped`), and the entries that need an extension of the provider (`providerOnly`). `skippedExtensions` names
+ *   those extensions.
  */
 export async function recordDumpOmissions(omissions: OmissionCollector, snapshot: DumpedSnapshot) {
   const { reader, config, selection, candidates } = snapshot

@@ -18,7 +18,7 @@ export interface ScriptSummary {
   owner?: string
   /** Roles that the script refers to in ownership, privileges, policies or user mappings. */
   roles: string[]
-  /** Those of the roles that own an object. */
+  /** The entries of `roles` that own an object. */
   owners: string[]
   /** Names of the created extensions. */
   extensions: string[]

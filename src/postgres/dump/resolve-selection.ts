@@ -52,7 +52,7 @@ export interface SourceRelation {
 
 /** The meaning of a table selection in one snapshot. */
 export interface ResolvedSelection {
-  /** The OIDs of the tables whose rows `limitRows` has left out. They are no omission. */
+  /** The OIDs of the tables whose rows `limitRows` has left out. They do not count as an omission. */
   unneededRows?: ReadonlySet<number>
   relations: SourceRelation[]
   /** The exact names to pass to pg_dump. Empty for the whole database. */
@@ -121,7 +121,7 @@ export async function resolveSelection(client: Client, selection: TableSelection
   })
 }
 
-/** Leaves out the rows of all tables but those with the OIDs `rowsOf`, if it is given, and those of extensions. */
+/** If `rowsOf` is set, leaves out the rows of all tables except the tables with these OIDs and extension tables. */
 export function limitRows(selection: ResolvedSelection, rowsOf: readonly number[] | undefined): ResolvedSelection {
   if (!rowsOf) return selection
   const { relations, dump } = selection

@@ -76,7 +76,7 @@ const quoteAlways = (name: string): string => (name.startsWith('"') ? name : quo
  * contains XML.
  *
  * @param table - The SQL name of the table.
- * @param columnList - The column list of the dump, if its order can differ from that of the table.
+ * @param columnList - The column list of the dump, if its order can differ from the table's column order.
  */
 export async function buildStoredTextQuery(client: Client, table: string, columnList: string | undefined) {
   const attributes = (await queryRows<Attribute>(client, ATTRIBUTES_SQL, table)).filter(

@@ -15,7 +15,7 @@ import { isDenied } from './server-errors.ts'
 
 /**
  * Restores the pre-data section, and runs the extensions' steps that precede the rows. While definitions are rejected,
- * loads rows early and tries again: first the rows of extensions, then those of all tables that exist. The dependents
+ * loads rows early and retries: first the rows of extensions, then the rows of all tables that exist. The dependents
  * of a rejected definition are rejected too, so they are retried with it.
  *
  * @param creates - If true, pg_restore also creates the database.
@@ -37,8 +37,8 @@ export async function restoreDefinitions(load: LoadJob, archive: LocalArchive, c
   waiting = deferred
   problems.push(...(await runExtensionSteps(load, 'beforeLoad')))
 
-  // No rows help a definition that the role may not create, or its dependents. So the load can end, or go on, without
-  // loading any early.
+  // Loading rows does not help a definition that the role may not create, or its dependents. So the load can end or
+  // continue without loading any rows early.
   const forbidden = waiting.filter(({ error }) => load.login && isDenied(error) && error.kind !== 'function-denied')
   load.onPrepared?.(toLosses(forbidden))
   const hopeless = collectReachable(forbidden, ({ entry }) =>
@@ -101,7 +101,7 @@ function restoreRowsOf(load: LoadJob, archive: LocalArchive, entries: readonly T
 
 /**
  * Loads the rows of the given tables. Rows can in turn need a deferred definition, for example if they name it as a
- * `regclass`. A table that stays empty is therefore left for a later attempt, which reports its errors.
+ * `regclass`. A table that is still empty is therefore left for a later attempt, which reports its errors.
  */
 async function loadRowsEarly(load: LoadJob, archive: LocalArchive, entries: readonly TocEntry[]) {
   const problems = await restoreRowsOf(load, archive, entries)

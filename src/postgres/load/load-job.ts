@@ -71,7 +71,7 @@ export interface LoadJob
   indexMemory?: string
   /** If set, large tables are analyzed during the load, and their SQL names are added. */
   analyzedTables?: string[]
-  /** If set, large tables are compared during the load. The SQL names of those that equal the backup are added. */
+  /** If set, large tables are compared during the load. The SQL names of the tables that match the backup are added. */
   matchedTables?: string[]
   /** If set, only the rows of these tables (`schema.table`) are loaded. All definitions are still restored. */
   tables?: readonly string[]

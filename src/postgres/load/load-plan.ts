@@ -6,7 +6,7 @@ import type { RoleMapping } from '../sql/role-mapping.ts'
 import type { DatabaseProperties, DatabaseSetting } from '../server/server-settings.ts'
 import type { DatabaseTarget, TargetJob } from '../restore/restore-target.ts'
 
-/** What a load creates and leaves out, and what the operator is told about it. */
+/** The objects that a load creates and leaves out, and the related messages for the operator. */
 export interface LoadPlan {
   /**
    * The table of contents, whose SQL must not be run: its checksum may be unchecked. Empty for an imported SQL script.
@@ -37,7 +37,7 @@ export interface LoadPlan {
   ignoresTablespaces: boolean
   /** The warnings about what the restored database will lack, or will have in another form. */
   warnings: Warning[]
-  /** Sentences about what the server may refuse. The result of the restore says what it did refuse. */
+  /** Sentences about the objects that the server may refuse. The result of the restore lists the actual refusals. */
   risks: string[]
   /** Sentences about intended differences from the source. */
   notes: string[]

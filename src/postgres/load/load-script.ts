@@ -107,8 +107,8 @@ async function recordFailure(
 
 /**
  * Retries the rejected statements until a round makes no progress, because rows and definitions may need each other.
- * Removes those that succeed from `rejected`. Returns the problems for NOT VALID constraints, and for the statements
- * that remain.
+ * Removes the successful statements from `rejected`. Returns the problems for NOT VALID constraints, and for the
+ * statements that remain.
  */
 async function retryRejected(load: LoadJob, file: string, rejected: RejectedStatements) {
   const { rows } = rejected

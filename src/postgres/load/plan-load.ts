@@ -177,7 +177,8 @@ async function planObjects({ job, target, rights }: PlanRequest, plan: LoadPlan)
         (full) => `the server lacks the ${full}, so it is left out`,
       )
   }
-  // Only the server knows what it allows an administrator who is not a superuser, so the load tries these objects.
+  // Only the server knows the rights of an administrator who is not a superuser, so the load attempts to create these
+  // objects.
   const planPrivileged = (entry: TocEntry) => {
     const { affected, subject, fullSubject, hasTables } = findUsers(entry)
     const problem = `only a superuser can create the ${subject}`

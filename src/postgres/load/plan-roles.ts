@@ -123,7 +123,7 @@ export async function planRoles(request: PlanRequest, plan: LoadPlan): Promise<O
     obstacles.push(...ordinary.flatMap((role) => checkDefinerRights(plan.entries, role, merged, holder ?? fallback)))
   }
 
-  // Nobody stands in for any other role, because the stand-in would gain its rights.
+  // No other role gets a substitute, because the substitute would gain that role's rights.
   const grantees = others.filter((role) => used.grantees.has(role))
   if (grantees.length > 0 && (target.isCopy || wildcard !== undefined || job.options.skipUnrestorable))
     reportLostPrivileges(
@@ -166,7 +166,7 @@ export function listReservedRoles(manifest: Manifest): string[] {
   return [bootstrapRole ?? [], findProvider(roles)?.roles ?? []].flat()
 }
 
-/** Selects the roles to create among those that the server lacks. */
+/** Selects which of the server's missing roles to create. */
 function planNewRoles(
   { job, target, rights }: PlanRequest,
   plan: LoadPlan,

@@ -1,5 +1,5 @@
 /**
- * Decides which owner, privileges and settings a restored database gets on a live server, and tries beforehand which
+ * Decides which owner, privileges and settings a restored database gets on a live server, and tests beforehand which
  * ones the login may set.
  */
 import pg from 'pg'
@@ -72,8 +72,8 @@ async function planRoleSettings(
     [...roles.keys(), ...[...own, ...wide].flatMap(({ role }) => role ?? [])].filter((role) => !dropped.has(role)),
   )
   for (const [to, group] of Map.groupBy(sources, mapRole)) {
-    // Of several roles with one replacement, the application most likely uses the one that keeps its name or was named
-    // by the user.
+    // If several roles have the same replacement, the application most likely uses the role that keeps its name or was
+    // named by the user.
     const chosen = group.find((role) => role === to) ?? group.find(isExplicit)
     const from = chosen ?? group.find((role) => role === properties.owner) ?? (group[0] as string)
     if (!rights.roles.includes(to) && !plan.newRoles.includes(to)) continue
@@ -119,8 +119,9 @@ function resolveUserSchema(
 }
 
 /**
- * Tries each setting in a transaction that is rolled back, and returns for each whether the login may set it. A setting
- * of the database or of a function is tried as one of the login, for which the server requires the same privilege.
+ * Tests each setting in a transaction that is rolled back, and returns for each whether the login may set it. A setting
+ * of the database or of a function is tested as a setting of the login, for which the server requires the same
+ * privilege.
  */
 export function trySettings(server: string, settings: readonly DatabaseSetting[]): Promise<boolean[]> {
   if (settings.length === 0) return Promise.resolve([])

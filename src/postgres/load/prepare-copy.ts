@@ -27,7 +27,7 @@ export const readCopyScript = (path: string): Promise<Buffer> =>
 
 /**
  * Runs an SQL file as the login that loaded the dump and still owns all objects. Then refreshes the materialized views,
- * which have rows from before the file ran. Returns a warning for each view that stays empty.
+ * which have rows from before the file ran. Returns a warning for each view that is left empty.
  *
  * @throws PROCESS_FAILED at the first statement that fails, or if the file leaves a transaction open.
  */

@@ -56,8 +56,8 @@ async function reduceTable(client: Client, entry: TocEntry): Promise<Loss[] | un
 }
 
 /**
- * Creates the rejected tables in a reduced form. Returns the entries of those that now exist, and a problem for each
- * part that they lack.
+ * Creates the rejected tables in a reduced form. Returns the entries of the tables that now exist, and a problem for
+ * each part that they lack.
  */
 export function reduceTables(load: LoadJob, rejected: readonly TocEntry[]) {
   return withLoadSession(load, async (client) => {

@@ -8,8 +8,8 @@ import { quoteIdentifier } from '../sql/quote.ts'
 import { sqlPattern } from '../../core/sql-lexer.ts'
 
 /**
- * Returns the warning for an object on a live server that stays with the login, with the statements that give it to its
- * owner.
+ * Returns the warning for an object on a live server that the login still owns, with the statements that transfer it to
+ * its owner.
  */
 export function describeRefusedOwner({ kind, name, owner }: TocEntry, roles: RoleMap): string {
   const role = roles.get(owner) ?? owner

@@ -52,7 +52,7 @@ export const ROLE_FLAGS = ['LOGIN', 'INHERIT', 'CREATEDB', ...PRIVILEGED_ATTRIBU
 export interface RoleAttributes {
   /** The {@link ROLE_FLAGS} that the role has. */
   flags: string[]
-  /** -1 if there is no limit. */
+  /** -1 means unlimited. */
   connectionLimit: number
   /** The time at which the password expires, as PostgreSQL prints it, or `infinity`. */
   validUntil: string

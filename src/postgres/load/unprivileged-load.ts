@@ -106,8 +106,8 @@ export async function prepareUnprivilegedLoad(load: LoadJob, dump: LocalArchive 
 }
 
 /**
- * Sets aside the statements that the login may not run: those that create schemas and extensions, or assign owners and
- * privileges.
+ * Separates out the statements that the login may not run: statements that create schemas and extensions, or assign
+ * owners and privileges.
  */
 export async function readAdminStatements(
   load: LoadJob & { login: LoadLogin },
@@ -228,7 +228,7 @@ function grantAsOwners(statements: AdminStatement[], { mapping: { roles } }: Loa
 }
 
 /**
- * Disables the login, and gives the loaded objects their owners, privileges, comments and event triggers. Returns
+ * Disables the login, and applies the owners, privileges, comments and event triggers of the loaded objects. Returns
  * `problems`, one for each statement that the server rejects, `warnings` for the result of the restore, and `isChanged`
  * if a grantor differs from the source's.
  *
@@ -326,8 +326,8 @@ const RESTRICTIVE_POLICY = sqlPattern(
 const NEEDS_NO_POLICY = ['42710', '42P01', '3F000']
 
 /**
- * Replaces each restrictive policy that was not restored with one that admits no row, because its roles would otherwise
- * gain rows. Returns a warning for each.
+ * Replaces each restrictive policy that was not restored with a policy that admits no row, because its roles would
+ * otherwise gain rows. Returns a warning for each.
  *
  * @throws VERIFY_FAILED if the server rejects a replacement.
  */

@@ -11,7 +11,7 @@ import {
   taskHost,
 } from '../../util/settings/values.ts'
 
-/** One PostgreSQL server of a cluster. Its optional settings replace those of the source or the site. */
+/** One PostgreSQL server of a cluster. Its optional settings override the settings of the source or the site. */
 export const nodeSchema = z.strictObject({
   host: taskHost,
   address: z.string().min(1).describe('address of this node itself, not of a load balancer'),

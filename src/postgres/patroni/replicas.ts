@@ -1,5 +1,5 @@
 /**
- * Makes a replica of a Patroni cluster follow its leader. Patroni's own status is no proof of that: a diverged replica
+ * Makes a replica of a Patroni cluster follow its leader. Patroni's own status cannot confirm that: a diverged replica
  * shows no lag.
  */
 import { readFile } from 'node:fs/promises'
@@ -14,7 +14,7 @@ const PATIENCE_MS = 30_000
 const STALL_MS = 180_000
 
 interface FollowRequest {
-  /** Asks the replica's own server for proof that it receives the leader's writes. May throw. */
+  /** Queries the replica's own server to confirm that it receives the leader's writes. May throw. */
   isFollowing(): Promise<boolean>
   /** True if the replica is known to have another history, so that it is copied at once. */
   hasDiverged: boolean

@@ -1,4 +1,4 @@
-/** Finds the replication slots of Holdfast that no receiver advances, such as those of a lost installation. */
+/** Finds the replication slots of Holdfast that no receiver advances, such as the slots of a lost installation. */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { ServerProblem } from '../../contract/server-problems.ts'
 import { WAL_RECEIVER_NAME } from '../../contract/wal-stream.ts'

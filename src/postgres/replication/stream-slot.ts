@@ -84,7 +84,7 @@ export async function checkStreaming(
       'set wal_level = replica and restart',
     ),
     await checkReplicationLogin(client, connection, signal),
-    // Streaming goes on without a slot, so backups can go on too.
+    // Streaming continues without a slot, so backups can continue too.
     warningCheck(
       'max_slot_wal_keep_size',
       limit >= 0,

@@ -149,8 +149,8 @@ export function findBranchLsn(history: string, timeline: number): string | undef
 
 /**
  * Returns the last timeline that an old primary shares with the new one, if the old primary began timelines of its own
- * after they diverged. The new primary may use the same numbers, so the archive's files of later timelines are not
- * those of the old primary.
+ * after they diverged. The new primary may use the same numbers, so the archive's files of later timelines do not
+ * belong to the old primary.
  *
  * @param fork - The old primary's newest timeline, and the position at which the two diverged.
  */
@@ -177,5 +177,7 @@ export function xidPrecedes(a: number, b: number): boolean {
   return ((a - b) | 0) < 0
 }
 
-/** Removes the epoch from a transaction ID, such as that of `txid_current()`. The WAL has only the lower 32 bits. */
+/**
+ * Removes the epoch from a transaction ID, such as the result of `txid_current()`. The WAL has only the lower 32 bits.
+ */
 export const toWalXid = (id: string): number => Number(BigInt.asUintN(32, BigInt(id)))

@@ -11,7 +11,10 @@ import { WAL_RECEIVER_NAME } from '../../contract/wal-stream.ts'
 
 /** The server ends the connection if the receiver is silent for this long, and so delays its shutdown no longer. */
 const SENDER_TIMEOUT = '30s'
-/** The connection counts as lost after this many pings without any message. The consumer then stores what it has. */
+/**
+ * The connection counts as lost after this many pings without any message. The consumer then stores the WAL received so
+ * far.
+ */
 const MAX_SILENT_PINGS = 15
 const PING_INTERVAL_MS = 1_000
 /** A message has at most 128 KiB. Beyond this limit, the WAL waits on the server. */

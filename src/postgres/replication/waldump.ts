@@ -1,4 +1,4 @@
-/** Parses the output of pg_waldump. That text is no stable interface: PostgreSQL 16 reworded the heap records. */
+/** Parses the output of pg_waldump. That text is not a stable interface: PostgreSQL 16 reworded the heap records. */
 import type { Readable } from 'node:stream'
 import { formatLsn, parseLsn } from '../../core/wal/lsns.ts'
 import { parseMajorVersion, readProgramVersion } from '../programs.ts'
@@ -62,7 +62,7 @@ const TUPLES = /^MULTI_INSERT(?:\+INIT)? (?:ntuples: )?(\d+)/
 const IS_SUPER = 0x08
 const IS_PARTITION_MOVE = 0x10
 
-/** Returns undefined for a line that is no record. */
+/** Returns undefined for a line that is not a record. */
 export function parseRecord(line: string): WalRecord | undefined {
   const [, manager, xid, lsn, description] = RECORD.exec(line) ?? []
   if (!manager || !lsn || description === undefined) return undefined

@@ -12,8 +12,8 @@ export const COLUMN_ELEMENTS_SQL = `with recursive types (name, element, "isArra
   select types.* from types join pg_type on oid = element where typtype <> 'd' and typcategory <> 'A'`
 
 /**
- * Query for the columns of the tables `$1` that refer to large objects: those of the type `oid`, as for `vacuumlo`, and
- * its domains and arrays. The type `lo` is such a domain.
+ * Query for the columns of the tables `$1` that refer to large objects: columns of the type `oid`, as for `vacuumlo`,
+ * and its domains and arrays. The type `lo` is such a domain.
  *
  * @see https://www.postgresql.org/docs/current/vacuumlo.html
  */

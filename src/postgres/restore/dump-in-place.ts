@@ -1,6 +1,6 @@
 /**
  * Restores a database into a live server, in place or as a copy: loads a staging database on that server, verifies it,
- * then gives it its name.
+ * then renames it to its final name.
  */
 import { tmpdir } from 'node:os'
 import { errors } from '../../core/errors.ts'

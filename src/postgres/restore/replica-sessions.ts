@@ -1,6 +1,6 @@
 /**
  * Ends the sessions that are still in a replaced database on the server's replicas. A replica replays the rename
- * without ending them, so they would go on reading the old data.
+ * without ending them, so they would continue to read the old data.
  */
 import { becomesTrue } from '../../util/concurrency/wait.ts'
 import { messageOf } from '../../core/errors.ts'
@@ -115,8 +115,8 @@ async function terminateOldSessions(replica: Client, oid: number, oldName: strin
       timeoutMs: STEP_TIMEOUT_MS,
       label: 'the replica',
     })
-  // Until the rename is replayed, clients would reconnect to the old database. The new name also proves that this is a
-  // replica of the server.
+  // Until the rename is replayed, clients would reconnect to the old database. The new name also confirms that this is
+  // a replica of the server.
   if (!(await waitFor('select exists (select from pg_database where oid = $1 and datname = $2)', oid, oldName)))
     throw new Error('it has not replayed the restore')
   await queryRows(

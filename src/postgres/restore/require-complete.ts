@@ -1,5 +1,6 @@
 /**
- * Decides whether a staging database is complete enough to take its place, and lists what it lacks. Performs no I/O.
+ * Decides whether a staging database is complete enough to be put into service, and lists its missing parts.
+ * Performs no I/O.
  */
 import { errors } from '../../core/errors.ts'
 import type { Manifest, VerificationCheck } from '../../core/records/schemas.ts'
@@ -102,7 +103,7 @@ function describeLosses(plan: ExpectedLosses, losses: readonly Loss[], point: Po
 }
 
 /**
- * Returns true if `name`, an SQL name such as `public.orders`, is that of `table` or of a partitioned table that
+ * Returns true if `name`, an SQL name such as `public.orders`, refers to `table` or to a partitioned table that
  * contains it.
  */
 function coversTable({ content }: Manifest, name: string, table: string): boolean {

@@ -140,7 +140,7 @@ export async function requireReplaceable(
     const grant = rights.superusers.includes(owner)
       ? `as a superuser, give the database to a role with CREATEDB, and restore as that role`
       : `as an administrator, run: ${lacking.map(({ sql }) => sql).join('; ')}`
-    // Somebody may have created an empty database in place of a dropped one. The restore needs no rights on a missing
+    // A user may have created an empty database in place of a dropped one. The restore needs no rights on a missing
     // database.
     const isRecreated =
       !isCopy && !rights.assignable.includes(owner) && owner !== readRecordedSource(job.manifest).database.owner

@@ -147,7 +147,7 @@ export async function stageDatabase(
     contents = stored
   }
 
-  // The OID tells this attempt's database from that of a later attempt, which has the same name.
+  // The OID distinguishes this attempt's database from a later attempt's database, which has the same name.
   let oid: string | undefined
   const onCreated = async () => {
     oid = await findDatabaseOid(server, staging)
@@ -195,7 +195,7 @@ export async function stageDatabase(
     await finish?.(connection, role)
     if (oid === undefined || oid !== (await findDatabaseOid(server, staging))) throw stagingReplacedError(staging)
 
-    // Whatever the database lacks is a loss only if it is to replace the live database.
+    // Omitted objects count as a loss only if the database will replace the live database.
     const omitted = listOmittedExtensions(job.manifest)
     if (isCopy) notes.push(...omitted.map(({ copyNote }) => copyNote), ...describeOmittedData(job.manifest))
     else warnings.push(...toWarnings('not-restored', ...omitted.map(({ warning }) => warning)))
@@ -372,7 +372,7 @@ async function compareWithBackup({ job, load, plan, problems, contents }: Loaded
   })
   const warnings = requireComplete(job, plan, problems, [...checks, ...probed])
 
-  // The result of a restore to a server says what was compared.
+  // The result of a restore to a server lists the comparisons that were made.
   const notes: string[] = []
   const tables = checks.filter(({ id, ok }) => ok && id === 'table').length
   if (job.options.server && job.manifest.content) notes.push(`the rows of ${plural(tables, 'table')} match the backup`)

@@ -1,5 +1,5 @@
 /**
- * Decides whether the server at an address is the one that runs in a local data directory. Paths, ports and system
+ * Decides whether the server at an address is the server that runs in a local data directory. Paths, ports and system
  * identifiers cannot decide that, because a primary and its standby may have the same ones.
  */
 import { readFile } from 'node:fs/promises'
@@ -18,7 +18,7 @@ const PROBE_TIMEOUT_MS = 3_000
 const MAX_STARTUP_SECONDS = 60
 
 /**
- * Returns the lines of postmaster.pid that stay the same while a server runs: PID, data directory, start time in epoch
+ * Returns the lines of postmaster.pid that do not change while a server runs: PID, data directory, start time in epoch
  * seconds, port, socket directory, first listen address and shared memory segment. Empty if the file is missing.
  *
  * @see https://www.postgresql.org/docs/current/storage-file-layout.html

@@ -56,7 +56,7 @@ export interface RecordedSettings {
 /** The properties of a database that a restore in place brings back. */
 export interface DatabaseProperties {
   owner: string
-  /** -1 if there is no limit. */
+  /** -1 means unlimited. */
   connectionLimit: number
   isTemplate: boolean
   comment: string | null
@@ -154,7 +154,8 @@ interface SettingsOptions {
  *
  * @param checks - The user-defined checks of the source.
  * @param options - `withDatabase` includes the values from ALTER DATABASE. If the server is a restored copy, `original`
- *   has the settings of its source. They replace those of the copy, which runs with fewer libraries and less memory.
+ *   has the settings of its source. They replace the settings of the copy, which runs with fewer libraries and less
+ *   memory.
  */
 export async function readServerSettings(
   client: Client,

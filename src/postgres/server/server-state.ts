@@ -1,6 +1,6 @@
 /**
  * Tells from a data directory whether its server runs. The worker cannot see the processes of another container, so
- * their absence does not prove that a server has stopped.
+ * their absence does not guarantee that a server has stopped.
  */
 import { readFile, stat } from 'node:fs/promises'
 import { join } from 'node:path'

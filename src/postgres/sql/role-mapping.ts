@@ -5,7 +5,7 @@ import { splitNames, sqlPattern, unquoteIdentifier } from '../../core/sql-lexer.
 /** The role that replaces a role of the source. Roles without an entry keep their names. */
 export type RoleMap = ReadonlyMap<string, string>
 
-/** What happens to the roles of the source in one restore. */
+/** Describes how one restore treats the roles of the source. */
 export interface RoleMapping {
   roles: RoleMap
   /** The roles whose privileges and policies are left out. */

@@ -12,7 +12,7 @@ const checkSchema = defineRecord('check', {
   lastPart: z.number().int(),
   damaged: z.array(z.custom<ScopeDamage>()),
 })
-/** What a check leaves in the repository for the status and for the next check. */
+/** The result that a check stores in the repository for the status and for the next check. */
 export type RecordedCheck = Pick<z.infer<typeof checkSchema>, 'at' | 'lastPart' | 'damaged'>
 
 /** Stores the result of a check. Idempotent for the same time. Throws KEY_MISSING without a signing key. */

@@ -120,8 +120,8 @@ export async function omitDeleted(context: CachingContext, scope: string, keys: 
 }
 
 /**
- * Returns the keys of the valid records in the latest listing of a source, sorted, including those of a newer version.
- * Sends no request.
+ * Returns the keys of the valid records in the latest listing of a source, sorted, including records written by a newer
+ * version. Sends no request.
  */
 export function recallRecordKeys({ cache }: CachingContext, source: string): string[] {
   const points = [...(cache?.sources.get(source)?.points.values() ?? [])]

@@ -18,7 +18,7 @@ const entrySchema = z.looseObject({
   droppedAt: isoTime.optional(),
   /** With `droppedAt`: when the server last answered with this database, if the same process has seen that. */
   lastSeenAt: isoTime.optional(),
-  /** Who has confirmed that the drop was intended. */
+  /** Identifies the user who confirmed that the drop was intended. */
   dropAccepted: z.object({ at: isoTime, actor: z.string(), reason: z.string().optional() }).optional(),
 })
 /**

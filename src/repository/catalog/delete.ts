@@ -173,7 +173,7 @@ async function deleteManifest(
   const { store } = context
   const key = manifestKey(source, id)
   if (!objects.some(isManifest)) return { objects }
-  // A signed deletion of a recovery point that stays would later excuse its loss.
+  // A locked recovery point is not deleted, and a signed deletion record for it would later excuse its loss.
   if (await store.locks?.isLocked(key)) return undefined
 
   if (context.repositoryId) requireSigner(context)

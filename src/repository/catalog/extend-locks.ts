@@ -26,7 +26,7 @@ interface SharedObjects {
 }
 
 /**
- * Extends the locks of shared objects beyond the lock that the bucket gives to an object written now. Includes the
+ * Extends the locks of shared objects beyond the lock that the bucket applies to an object written now. Includes the
  * manifests and key rotation records of the recovery points that store them. Idempotent, and never shortens a lock.
  * Makes one request to a bucket without a default retention.
  *

@@ -146,7 +146,7 @@ export function parsePointKey(key: string): PointKey | undefined {
 export const listOwnerIds = (keys: readonly string[]): string[] =>
   [...new Set(keys.flatMap((key) => parsePointKey(key)?.id ?? []))].sort()
 
-/** The name that `timestampedKey` gives to a record. */
+/** The name that `timestampedKey` generates for a record. */
 const TIMESTAMPED_NAME = String.raw`\d{8}T\d{9}Z(-\d+)?\.json`
 
 /** The names of the objects of a recovery point. */

@@ -182,8 +182,8 @@ async function loadDeltas(
 
 /**
  * Compares the objects of a chain with their manifests, and returns the problem of each damaged one by its key. Where
- * the store has no checksum, the objects of deltas are downloaded to check their digests, which needs no key. Those of
- * the full backup are too large for that.
+ * the store has no checksum, the objects of deltas are downloaded to check their digests, which needs no key. The
+ * objects of the full backup are too large for that.
  *
  * @param found - The store's metadata of each object.
  */

@@ -116,7 +116,7 @@ export function parseSignedRecord<T>(verifier: Verifier, schema: z.ZodType<T>, k
   if (point && (point.source !== json['source'] || point.id !== json['id']))
     throw misplacedRecordError(key, `it belongs to ${json['source']} ${json['id']}`)
 
-  // Every version validates a record before it signs it, so a mismatch of the schema is no damage either.
+  // Every version validates a record before it signs it, so a mismatch of the schema does not indicate damage either.
   const reason = unknown ?? formatShortList(issues.map(describeIssue))
   throw newerRecordError(key, json, reason)
 }

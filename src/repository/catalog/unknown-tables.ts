@@ -80,7 +80,7 @@ const stripSchema = (name: string): string => name.slice(name.indexOf('.') + 1)
 /**
  * Returns a NOT_FOUND error.
  *
- * @param subject - The start of the message, which goes on with `table "NAME"`.
+ * @param subject - The start of the message, which continues with `table "NAME"`.
  * @param advice - What to do if no similar name was meant.
  */
 export const unknownTableError = ({ table, quoted, known }: UnknownTable, subject: string, advice: string) =>

@@ -19,7 +19,7 @@ export interface CheckedRecord {
   deletion?: { scope: string; key: string }
 }
 
-/** What is wrong with an object. `problem` is a sentence that includes the key. */
+/** A problem with an object. `problem` is a sentence that includes the key. */
 export interface ObjectFault {
   problem: string
   isMissing?: true

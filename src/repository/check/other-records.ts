@@ -67,7 +67,7 @@ export async function checkOtherRecords(inspection: Inspection): Promise<FoundDa
   return all.flat()
 }
 
-/** Yields the keys to read: those that are listed and due, and those that should be listed. */
+/** Yields the keys to read: listed keys that are due, and expected keys that are missing from the listing. */
 async function* listDueKeys(
   { store, catalog, repositoryId, isDue }: Inspection,
   { prefix, scope, isLog }: RecordFolder,

@@ -18,7 +18,7 @@ import { readManifest } from '../catalog/manifests.ts'
 import { DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
 import { type CheckedRecord, type FoundDamage, type Inspection, omitDeletedRecords } from './inspection.ts'
 
-/** What the valid manifests of a source refer to. */
+/** The dependencies that the valid manifests of a source declare. */
 interface Dependencies {
   /** The IDs of the recovery points that build on each recovery point. */
   dependents: Map<string, string[]>

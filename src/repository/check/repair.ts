@@ -36,7 +36,7 @@ export interface RepairJob extends InspectionOptions {
   onRepaired(object: RepairedObject): void
 }
 
-/** The damaged versions of one object that are removed before the repair gives up. */
+/** The maximum number of damaged versions of one object that a repair removes. */
 const MAX_VERSIONS = 10
 
 /**
@@ -71,7 +71,7 @@ async function repairData(job: RepairJob, object: StoredObject): Promise<void> {
 async function repairRecord(job: RepairJob, { key, validate, deletion }: CheckedRecord): Promise<void> {
   if (deletion) await refuseRevival(job, deletion)
 
-  // The bytes that are validated must be those that are written.
+  // The repair must write exactly the bytes that it has validated.
   const { from, copy } = await findCopy(job, key, async (other) => {
     const bytes = await readObject(other, key)
     const store = { ...other, get: async () => Readable.from([bytes]) }

@@ -66,7 +66,7 @@ export async function checkWalArchive(
   // A damaged segment that has become a gap was reported above.
   for (const file of files) gaps.delete(file.name)
 
-  // A gap before every backup is no loss. Segments are uploaded concurrently, so a gap may also have closed by now.
+  // A gap before every backup is not a loss. Segments are uploaded concurrently, so a gap may also have closed by now.
   const needed = [...gaps].filter((segment) => points.length === 0 || listAffected(segment).length > 0)
   const missing = await mapConcurrently(needed, async (segment): Promise<WalDamage[]> => {
     const target = describeRecord(name, segment)

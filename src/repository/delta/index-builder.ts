@@ -31,8 +31,8 @@ export const COPY_FLAG = 2 ** 30
  */
 export interface CopyEntry {
   /**
-   * The number of the object among those of the chain's indexes, from 1. It is 0 if no later backup needs the origin of
-   * the bytes.
+   * The number of the object among the objects of the chain's indexes, from 1. It is 0 if no later backup needs the
+   * origin of the bytes.
    */
   object: number
   offset: number
@@ -100,7 +100,7 @@ export class StreamEntries {
     this.#write(digest, ITEM_FLAG + this.count - first)
   }
 
-  /** Adds copied bytes. The arguments are those of a `CopyEntry`. */
+  /** Adds copied bytes. The arguments are the fields of a `CopyEntry`. */
   addCopy(object: number, offset: number, length: number): void {
     if (object !== this.#copy.object || (object > 0 && offset !== this.#copy.offset + this.#copy.length)) this.endCopy()
     for (let done = 0; done < length; ) {

@@ -41,7 +41,7 @@ export function createCachingReader(store: StoreReader, dir: string): StoreReade
   }
 }
 
-/** Deletes all files of the cache in `dir`, except for those of the given objects. */
+/** Deletes all files of the cache in `dir`, except for the files of the given objects. */
 export async function pruneCache(dir: string, kept: readonly StoredObject[]): Promise<void> {
   const names = new Set(kept.map(({ key }) => toFileName(key)))
   for (const name of await readdir(dir)) if (!names.has(name)) await rm(join(dir, name), { force: true })

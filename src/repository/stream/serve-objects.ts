@@ -19,7 +19,7 @@ interface ObjectRequest {
   replies: MessagePort
 }
 
-/** A reply with `fd` is followed by another. `failure` is the number of an error that stays in the main thread. */
+/** A reply with `fd` is followed by another. `failure` is the number of an error that is kept in the main thread. */
 interface ObjectReply {
   fd?: number
   failure?: number

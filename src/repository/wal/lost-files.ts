@@ -71,7 +71,7 @@ export async function markLostFiles(
 }
 
 /**
- * Returns the files without those that have a damage marker and are still damaged. A marker is only a reason to read
+ * Filters out the files that have a damage marker and are still damaged. A marker is only a reason to read
  * the file, so it needs no signature, and a repair need not delete it.
  */
 export async function omitLostFiles<File extends ArchivedWalFile>(

@@ -71,7 +71,7 @@ const estimateMaxStoredBytes = (bytes: number): number => bytes + Math.ceil(byte
 /**
  * Archives a WAL file: uploads the data, and then a signed metadata record that refers to the data. Resolves once both
  * are durable. Idempotent. Concurrent calls for the same file never delete each other's data. A PostgreSQL file is
- * stored in the folder of its cluster. If the archived file is damaged, a further copy is stored beside it.
+ * stored in the folder of its cluster. If the archived file is damaged, a further copy is stored next to it.
  *
  * @throws STORE_CONFLICT if the same cluster has archived different content under the same name. That content is kept.
  * @throws INPUT_INVALID if the file is unreadable, is a truncated segment, or changes during the push.

@@ -5,7 +5,7 @@
  * directory. The launcher (scripts/holdfast) answers the next calls from these receipts, without starting Node.
  *
  * The spool is among PostgreSQL's temporary files, which backups skip and a restart deletes. No process stays behind,
- * because a postmaster that is process 1 of a container would adopt it, and take its failure for a crash.
+ * because a postmaster that is process 1 of a container would become its parent, and treat its failure as a crash.
  */
 import { mkdir, readdir, rm, stat, writeFile } from 'node:fs/promises'
 import { basename, dirname, join, resolve } from 'node:path'
@@ -66,7 +66,7 @@ export function pushAhead(spool: WalSpool, archive: WritableWalArchive, path: st
   })
 }
 
-/** Downloads the segments that follow the one that was fetched to `destination`. Never throws. */
+/** Downloads the segments that follow the segment that was fetched to `destination`. Never throws. */
 export function fetchAhead(
   spool: WalSpool,
   archive: FetchableWalArchive,

@@ -244,7 +244,7 @@ export const listManualSteps = (manifest: Manifest, into: string, script?: SqlSc
 
 /**
  * The commands that let the server in the folder `cluster` start with its own files. The limits come from the control
- * file, because a recovery needs those of the source.
+ * file, because a recovery needs the source's limits.
  */
 const CONFIGURE_COPY_STEPS = [
   '# If the configuration was outside the data directory, as on Debian, create a minimal one',

@@ -132,8 +132,8 @@ export type DefaultRoute =
   | { kind: 'ambiguous'; change: ClusterChange }
 
 /**
- * Chooses the default route of a database with `walSource`. A database that is gone gets its last commit. For one that
- * still exists, the last commit would repeat the mistake that the restore is to repair.
+ * Chooses the default route of a database with `walSource`. A database that is gone gets its last commit. For a
+ * database that still exists, the last commit would repeat the mistake that the restore is to repair.
  */
 export function chooseDefaultRoute(history: RecoveryHistory, live: LiveDatabase): DefaultRoute {
   const change = findClusterChange(history, live)

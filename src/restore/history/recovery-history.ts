@@ -49,7 +49,7 @@ export interface RecoveryHistory {
   walSeconds?: number
 }
 
-/** What is known about a source and its WAL. */
+/** The known facts about a source and its WAL. */
 export interface HistoryInput
   extends Pick<RecoveryHistory, 'source' | 'points' | 'problem' | 'pointSeconds' | 'takeoverAt'> {
   wal?: ObservedWindows
@@ -178,7 +178,7 @@ function listSightings(window: HistoryWindow, { points, server, dropped, wal }: 
     sightings.push({ at: Date.parse(base.completedAt), exists: found !== undefined, oid: found?.oid })
   }
 
-  // A new cluster at the same address lacks the database too, although nobody has dropped it.
+  // A new cluster at the same address lacks the database too, although it was never dropped.
   const newestCluster = wal?.clusterWithoutBackup ?? wal?.windows.at(-1)?.systemId
   if (!dropped || systemId !== newestCluster || !sightings.some(({ exists }) => exists)) return sightings
   const lastSeen = dropped.lastSeenAt === undefined ? [] : [{ at: Date.parse(dropped.lastSeenAt), exists: true }]

@@ -10,10 +10,10 @@ import { queryColumn } from '../../postgres/connection/client.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
 
 /**
- * Runs a restore that may create the roles `wanted`. Until it succeeds, a file in `folder` lists those that the server
- * did not have.
+ * Runs a restore that may create the roles `wanted`. Until it succeeds, a file in `folder` lists the roles that the
+ * server did not have.
  *
- * @param restore - Receives the roles that the server had before the first attempt, or that somebody else has created
+ * @param restore - Receives the roles that the server had before the first attempt, or that another client has created
  *   since.
  */
 export async function withCreatedRoles<T>(

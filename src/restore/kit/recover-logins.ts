@@ -150,9 +150,9 @@ const SET_PASSWORD_SQL = `do $$ begin
   execute format('alter role %I password %L', current_setting('holdfast.role'), current_setting('holdfast.password')); end $$`
 
 /**
- * Gives a new role its password. Without a superuser, a restore creates only the roles that the database refers to, and
- * may omit their attributes. This function then tries to complete the role, and reports the statements that the server
- * refuses.
+ * Sets the password of a new role. Without a superuser, a restore creates only the roles that the database refers to,
+ * and may omit their attributes. This function then attempts to complete the role, and reports the statements that the
+ * server refuses.
  */
 async function setUpRole(
   job: LoginRecovery,
@@ -220,8 +220,8 @@ async function listRecordedRights(job: LoginRecovery, role: string): Promise<str
 
 /** Writes the address of the new server into the logins of the source, and returns the changed source. */
 async function reconnectSource({ name, config, targets, recovered, server }: LoginRecovery) {
-  // The first recovered database takes its server source along. A later one gets its own connection if it goes to
-  // another server.
+  // The first recovered database also changes the connection of its server source. A later database gets its own
+  // connection if it is restored to another server.
   const { sources, discovered } = await loadWithDatabases(recovered, config)
   const serverSource = discovered?.get(name)?.server
   const siblings = [...(discovered?.values() ?? [])].filter(

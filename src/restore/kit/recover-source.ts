@@ -222,7 +222,7 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
     async (existingRoles) => ({
       restored: await restoreDirectly(point, await createServerSteps({ ...request, roles: job.roles, isEmpty: true })),
       logins: await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts }),
-      // The restore knows only the roles that it has created itself, and not those of an earlier attempt.
+      // The restore knows only the roles that it has created itself, and not the roles that an earlier attempt created.
       passwordNotes: await describeMissingPasswords(
         point,
         (await readLoginRights(connection)).roles.filter((role) => !existingRoles.includes(role)),

@@ -28,7 +28,7 @@ import { followsItsDatabases, recoverWalSource } from './recover-wal-source.ts'
 /**
  * Returns the operations of one run of `recover`. Call `close` afterwards.
  *
- * @param time - The moment to recover (ISO 8601). By default, the last one that the repositories have.
+ * @param time - The moment to recover (ISO 8601). By default, the latest moment that the repositories have.
  */
 export function openRecovery(installation: RecoveredInstallation, time?: string) {
   const { config, services, recovered } = installation

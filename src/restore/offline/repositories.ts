@@ -26,7 +26,7 @@ export interface OfflineAccess {
   /** The trusted signing keys in base64, by their IDs. */
   publicKeys: Record<string, string>
   /**
-   * pgBackRest options that override those of the manifest and of this machine. They describe one repository, by
+   * pgBackRest options that override the options of the manifest and of this machine. They describe one repository, by
    * default the source's own.
    */
   engineSettings?: Record<string, string>

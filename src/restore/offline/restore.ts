@@ -76,7 +76,7 @@ export async function chooseOfflinePoint(
 /**
  * Calls `restore` with the chosen recovery point. If its repository fails, uses each other repository that has a copy.
  *
- * @returns The result of `restore` and its repository. The warnings include those of the choice.
+ * @returns The result of `restore` and its repository. The warnings include the warnings of `choice`.
  * @throws The error of the first attempt, if all fail.
  */
 export async function restoreFromAnyCopy<Result extends { warnings: Warning[] }>(

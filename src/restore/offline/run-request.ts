@@ -34,8 +34,8 @@ import {
 import { chooseOfflinePoint, restoreDirectly, restoreFromAnyCopy } from './restore.ts'
 
 /**
- * The settings of an offline restore that a worker would take from its configuration. The keys default to those of the
- * configuration.
+ * The settings of an offline restore that a worker would take from its configuration. The keys default to the
+ * configured keys.
  */
 export interface OfflineOptions
   extends DriverContext,

@@ -14,7 +14,7 @@ const TABLES_TO_ANALYZE_SQL = `select distinct coalesce(root.oid, c.oid)::regcla
   where c.oid in (select to_regclass(unnest($1::text[]))) order by 1`
 
 /**
- * Longer than the default `deadlock_timeout`, after which autovacuum gives up its lock. The wait blocks neither readers
+ * Longer than the default `deadlock_timeout`, after which autovacuum releases its lock. The wait blocks neither readers
  * nor writers.
  */
 const ANALYZE_LOCK_TIMEOUT = '3s'

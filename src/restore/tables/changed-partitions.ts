@@ -40,8 +40,9 @@ export interface PartitionChanges {
 }
 
 /**
- * Compares the partitions of a restored table with those of the live table. Partitions are matched by their bounds, so
- * a renamed partition is unchanged. Returns undefined if none of the missing rows belongs to a changed partition.
+ * Compares the partitions of a restored table with the partitions of the live table. Partitions are matched by their
+ * bounds, so a renamed partition is unchanged. Returns undefined if none of the missing rows belongs to a changed
+ * partition.
  *
  * @param missing - A FROM clause for the rows to copy, with the alias `t`.
  */

@@ -52,7 +52,7 @@ export async function matchCondition(restored: Client, table: TableInfo, { where
       create function pg_temp.${role}_match(text) returns table (relation oid, address tid) language plpgsql security definer
         as 'begin return query execute $1; end';
       alter function pg_temp.${role}_match owner to ${role}`)
-    // Without this, the operators of a type like citext would silently be replaced by those of text.
+    // Without this, the operators of a type like citext would silently be replaced by the operators of text.
     const schemas = await queryColumn(restored, 'select extnamespace::regnamespace::text from pg_extension')
     await grantTemporarySchemaAccess(restored, role, schemas, ['usage'])
 

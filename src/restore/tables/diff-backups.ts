@@ -85,7 +85,7 @@ export function createLiveRowFilter(
   }
 }
 
-/** Opens the rows that a dump has of a table, including those of partitions that no longer exist. */
+/** Opens the rows that a dump has of a table, including the rows of partitions that no longer exist. */
 async function openDumpedTable(point: ReadablePoint, { tree }: TableInfo) {
   const entries = await readEntries(point)
   const stored = await openStoredRows(point, entries)
@@ -163,7 +163,7 @@ async function loadDifference(
  * sides.
  *
  * @param later - If undefined, the second state is the live table.
- * @returns The names of two temporary tables: the rows that were removed or changed, and those that took their place.
+ * @returns The names of two temporary tables: the rows that were removed or changed, and the rows that replaced them.
  */
 export async function diffTableStates(
   restored: Client,

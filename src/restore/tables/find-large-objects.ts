@@ -36,7 +36,7 @@ const buildNumbersSql = (text: string): string => `select m[1]::int8::oid as id
 export const toBatches = <T>(items: readonly T[], size: number): T[][] =>
   Array.from({ length: Math.ceil(items.length / size) }, (_, index) => items.slice(index * size, (index + 1) * size))
 
-/** Returns those of the OIDs that are not large objects in the database of `client`. */
+/** Returns the OIDs in `ids` that are not large objects in the database of `client`. */
 export async function listAbsentObjects(client: Client, ids: readonly number[]): Promise<number[]> {
   const sql =
     'select id from unnest($1::oid[]) id where not exists (select from pg_largeobject_metadata where oid = id)'
@@ -47,7 +47,7 @@ export async function listAbsentObjects(client: Client, ids: readonly number[]):
 export const formatObjectIds = (ids: readonly number[]): string =>
   ids.slice(0, 5).join(', ') + (ids.length > 5 ? ` and ${ids.length - 5} more` : '')
 
-/** Decides which large objects must come back with the values, and warns about those that cannot. */
+/** Decides which large objects must be restored with the values, and warns about objects that cannot be restored. */
 export async function planLargeObjects(
   sessions: TableRestoreSessions,
   all: readonly WrittenValues[],

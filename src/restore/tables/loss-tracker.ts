@@ -27,7 +27,7 @@ export interface MissingRows {
 export type RemovedRows = Record<string, 'all' | { columns: string[]; path: string }>
 
 /**
- * Limits missing rows to those that a transaction removed, if `removedRows` is set. Equal rows are counted.
+ * Limits missing rows to the rows that a transaction removed, if `removedRows` is set. Equal rows are counted.
  *
  * @param missing - Like the result, a FROM clause with the alias `t` that ends in a WHERE condition.
  */

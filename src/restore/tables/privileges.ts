@@ -15,7 +15,7 @@ const ROUTINE_ACL_SQL = `pg_proc p, aclexplode(coalesce(p.proacl, acldefault('f'
 
 /**
  * Returns statements that give `target` the privileges of the relation `name`, including column privileges. An owner
- * with all privileges also gets those that only a newer server has, such as MAINTAIN.
+ * with all privileges also gets the privileges that only a newer server has, such as MAINTAIN.
  */
 export const buildGrantSql = (restored: Client, name: string, target = name): Promise<string[]> =>
   queryColumn(

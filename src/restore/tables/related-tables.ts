@@ -180,7 +180,9 @@ async function followKey(
   return { added: (await own?.mark(true, refers)) ?? 0, deleted, unlinked: key.resetAction ? referring - deleted : 0 }
 }
 
-/** Deselects the rows that also refer to a row that stays lost, because the live database would refuse them. */
+/**
+ * Deselects the rows that also refer to a lost row that is not restored, because the live database would refuse them.
+ */
 async function deselectOrphans(sessions: TableRestoreSessions, tracker: LossTracker, tables: readonly string[]) {
   let removed: number
   do {

@@ -32,7 +32,7 @@ export interface SavedRevert extends RevertedColumns {
   after?: string
   /** The number of rows that only the second state has. Their old values are unknown. */
   newRows?: number
-  /** The ID of the transaction that lies between the two states, if it is only one. */
+  /** The ID of the transaction between the two states, if exactly one transaction separates them. */
   xid?: number
 }
 
@@ -128,8 +128,8 @@ export const loadRevert = async (restored: Client, table: TableInfo, revert: Sav
 /**
  * Compares the saved values with the live table.
  *
- * @returns FROM clauses with the alias `t`: all saved rows, those that lack an old value (`lost`), those that still have
- *   a wrong value (`wrong`), and those that have a third value (`edited`). `written` has the rows of `wrong` by column.
+ * @returns FROM clauses with the alias `t`: all saved rows, rows that lack an old value (`lost`), rows that still have
+ *   a wrong value (`wrong`), and rows that have a third value (`edited`). `written` has the rows of `wrong` by column.
  */
 export async function compareRevert(sessions: TableRestoreSessions, plan: MergePlan, revert: SavedRevert) {
   const all = await loadRevert(sessions.restored, plan.table, revert)

@@ -125,7 +125,7 @@ interface MeasuredLoss extends Interval {
   revert?: SavedRevert
 }
 
-/** A number of rows is negligible next to one that is this many times as large. */
+/** A number of rows is negligible compared with a number that is this many times as large. */
 const NEGLIGIBLE_FACTOR = 10
 
 async function measureLoss(
@@ -166,7 +166,8 @@ async function measureLoss(
  * is down.
  *
  * @param states - The history of the table in the recovery points that a restore may choose, oldest first.
- * @returns The ID, unless nothing was lost, a note on what was searched, and the intervals that could not be compared.
+ * @returns The ID, unless nothing was lost, a note on the scope of the search, and the intervals that could not be
+ *   compared.
  * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
  */
 export async function searchBackups(query: LossQuery, states: readonly TableState[]) {

@@ -61,7 +61,7 @@ interface SelectedRows {
 
 type TableChanges = Pick<SelectedRows, 'changed' | 'renumbering'>
 
-/** The result of comparing the requested tables, and those that refer to them, with the live database. */
+/** The result of comparing the requested tables, and the tables that refer to them, with the live database. */
 export interface RowSelection {
   requested: string[]
   related: RelatedTable[]

@@ -145,7 +145,7 @@ export async function requireFittingTypes(sessions: TableRestoreSessions, plan: 
     })
 }
 
-/** Returns the live constraints, except for those that are also valid in the restored instance. */
+/** Returns the live constraints, except for constraints that are also valid in the restored instance. */
 async function listUnprovenConstraints(
   { restored, live }: TableRestoreSessions,
   sql: string,

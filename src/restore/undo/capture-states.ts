@@ -1,6 +1,6 @@
 /**
  * Dumps some tables just before a commit and just after it. The two dumps differ by exactly that transaction. They have
- * all definitions, but only the rows that a repair needs, so they stay in a temporary repository.
+ * all definitions, but only the rows that a repair needs, so they are kept in a temporary repository.
  */
 import { basename } from 'node:path'
 import type { UndoCandidate } from '../../contract/undo.ts'
@@ -35,7 +35,7 @@ export interface CommitStates {
   after: string
   /** The requested names that matched no logged table before the commit. */
   unknown: string[]
-  /** The tables that refer to the requested ones. Those that the transaction has not changed are dumped empty. */
+  /** The tables that refer to the requested ones. A table that the transaction has not changed is dumped empty. */
   related: string[]
   /** The further tables in which it deleted or updated rows. */
   others: string[]
@@ -188,7 +188,7 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
 const hasChangedFile = ({ files, removed }: WalTransaction, file: number): boolean =>
   files.has(file) || removed.some((old) => old.file === file)
 
-/** Finds the tables whose rows are needed: the requested ones, and those that refer to them and were changed too. */
+/** Finds the tables whose rows are needed: the requested tables, and changed tables that refer to them. */
 async function selectTables(before: Client, { tables, withRelated }: CaptureRequest, transaction: WalTransaction) {
   const files = await readTableFiles(before)
   const isChanged = (file: number) => hasChangedFile(transaction, file)

@@ -16,7 +16,7 @@ import type { MistakeQuery, MistakeSearch } from './search-wal.ts'
 
 const MAX_NAMED = 4
 
-/** Names the largest candidates besides those that were tried, unless they are negligible next to `chosen`. */
+/** Names the largest candidates that were not attempted, unless they are negligible compared with `chosen`. */
 function describeOthers(
   { source, tables, revert }: MistakeQuery,
   found: MistakeSearch,
@@ -89,7 +89,7 @@ export function describeChoice(
   ]
 }
 
-/** Returns the notes of a repair that goes on with the dumps. */
+/** Returns the notes of a repair that falls back to the dumps. */
 export function describeFallback(query: MistakeQuery, found: MistakeSearch): string[] {
   const { search, proposed, earlierLoss } = found
   const reason = earlierLoss

@@ -14,7 +14,7 @@ const LISTED = 10
 /** A search does not stop in the middle of a transaction with this many rows, unless it reaches its limit. */
 const LARGE_TRANSACTION_ROWS = 1000
 
-/** What to search for, and how far. */
+/** The subject and the range of a WAL search. */
 export interface CandidateQuery extends DriverContext {
   reader: WalRecordReader
   /** The OID of the database. */

@@ -4,11 +4,11 @@ import { matchTables, type TableDrop } from '../../core/points/table-history.ts'
 import type { Repair } from '../../core/records/repair.ts'
 import { parseQualifiedName } from '../../core/sql-lexer.ts'
 
-/** The number of candidates that a repair tries. Each costs a replay. */
+/** The maximum number of candidates that a repair attempts. Each costs a replay. */
 const MAX_PROPOSED = 4
 /** Two changes are similar if neither has this many times the rows of the other. */
 const SIMILAR_FACTOR = 3
-/** A change is negligible next to one that is this many times as large. */
+/** A change is negligible compared with a change that is this many times as large. */
 export const NEGLIGIBLE_FACTOR = 10
 /** Applications change this many rows at once all the time. */
 const FEW_ROWS = 10
@@ -61,8 +61,8 @@ const isDestructive = ({ ddl }: UndoCandidate): boolean =>
   ddl === 'dropped' || ddl === 'truncated' || ddl === 'column-dropped'
 
 /**
- * Estimates the rows that a transaction has removed. The WAL does not count those of a drop or a truncation. A dropped
- * column counts little, because a migration usually intends that.
+ * Estimates the rows that a transaction has removed. The WAL does not count the rows of a drop or a truncation. A
+ * dropped column counts little, because a migration usually intends that.
  */
 export const estimateLostRows = (candidate: UndoCandidate): number =>
   Math.max(
@@ -111,7 +111,7 @@ function rank(search: WalSearch, change: 'deleted' | 'updated', scope: RepairSco
     return !isPassedOver && (rows >= FEW_ROWS || 2 * rows >= openRows)
   }
 
-  // The loss of a whole table comes before any earlier loss. Of equal weights, the newest stays first.
+  // The loss of a whole table comes before any earlier loss. If weights are equal, the newest candidate comes first.
   const isEmptied = ({ ddl, isPartition }: UndoCandidate) => (ddl === 'dropped' || ddl === 'truncated') && !isPartition
   const outstanding = open.filter(standsOut)
   const weights = outstanding.map((candidate) => weigh(count(candidate), candidate.time, search))
@@ -124,12 +124,12 @@ function rank(search: WalSearch, change: 'deleted' | 'updated', scope: RepairSco
     .map(({ candidate }) => candidate)
 }
 
-/** Returns the transactions that a repair tries, the most likely mistake first. Empty if none stands out. */
+/** Returns the transactions that a repair attempts to undo, the most likely mistake first. Empty if none stands out. */
 export function proposeCandidates(search: WalSearch, scope: RepairScope): UndoCandidate[] {
   const updates = rank(search, 'updated', scope)
   if (scope.revert) return updates.slice(0, MAX_PROPOSED)
 
-  // Without --revert, the request is for rows. An update must not distract from those that a loop has deleted.
+  // Without --revert, the request is for rows. An update must not distract from the rows that a loop has deleted.
   const losses = rank(search, 'deleted', scope)
   const repairedRows = search.candidates.reduce((sum, { undoneBy, deleted }) => sum + (undoneBy ? deleted : 0), 0)
   const update = updates.slice(0, 1).filter(({ updated }) => updated > search.totals.deleted - repairedRows)

@@ -1,4 +1,4 @@
-/** Gives the tables of a replayed state the names that they have now, because a repair matches tables by name. */
+/** Renames the tables of a replayed state to their current names, because a repair matches tables by name. */
 import type { TableFiles } from '../../core/records/table-activity.ts'
 import { parseQualifiedName } from '../../core/sql-lexer.ts'
 import type { Client } from '../../postgres/connection/client.ts'

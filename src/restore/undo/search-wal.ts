@@ -26,7 +26,7 @@ import { type FoundCandidates, findCandidates } from './find-candidates.ts'
 import { isLossBeyondSearch, markRepairs, proposeCandidates } from './propose-candidates.ts'
 import { readLiveCatalog, SearchedTables } from './searched-tables.ts'
 
-/** A search reads at least `min` bytes. It goes on up to `max` while it has nothing to propose. */
+/** A search reads at least `min` bytes. It continues up to `max` while it has nothing to propose. */
 export const SEARCH_BYTES = { min: 1024 ** 3, max: 8 * 1024 ** 3 }
 const LIVE_TIMEOUT_MS = 6_000
 
@@ -53,15 +53,15 @@ export interface MistakeSearch extends FoundCandidates {
   database: number
   /** The tables of the live database. Empty if it did not answer. */
   liveTables: TableFiles
-  /** The repository of the base backups and the WAL, if the user has named one that has them. */
+  /** The repository of the base backups and the WAL, if the user has named a repository that has them. */
   repository?: string
   /** Valid until the directory of the search is removed. */
   reader: WalRecordReader
 }
 
 /**
- * Searches the last recovery window of a database, with its downloads in `job.dir`. Of the live database, it reads
- * only the catalog, and also works without it.
+ * Searches the last recovery window of a database, with its downloads in `job.dir`. Reads only the catalog of the live
+ * database, and also works without that database.
  *
  * @throws TARGET_OUT_OF_RANGE if the database has no recovery window.
  */

@@ -1,4 +1,4 @@
-/** Finds the files of the searched tables, and tells from a transaction's locks and files what it did to them. */
+/** Finds the files of the searched tables, and infers from a transaction's locks and files how it changed them. */
 import type { UndoCandidate } from '../../contract/undo.ts'
 import { matchTables } from '../../core/points/table-history.ts'
 import type { TableFiles } from '../../core/records/table-activity.ts'
@@ -172,7 +172,7 @@ export class SearchedTables {
     return { old: removed.find(isOfPart), created: events.findLast(isOfPart), next: later.find(({ file }) => file) }
   }
 
-  /** The result is a hint for the ranking. Only the two states of the table show what was lost. */
+  /** The result is a hint for the ranking. Only the two states of the table show the actual loss. */
   #classify(transaction: WalTransaction, part: TablePart): UndoCandidate['ddl'] {
     const { xid, subxids, events, files } = transaction
     const { old, created, next } = this.#findFiles(transaction, part)

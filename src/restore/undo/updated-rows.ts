@@ -1,6 +1,7 @@
 /**
- * Tells the rows that a transaction updated from those that it deleted. Both look lost if their key has changed, or if
- * the table has no key. The WAL has the address of each row version, and the state before the commit has its values.
+ * Distinguishes the rows that a transaction updated from the rows that it deleted. Both look lost if their key has
+ * changed, or if the table has no key. The WAL has the address of each row version, and the state before the commit has
+ * its values.
  */
 import { appendFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'

@@ -77,7 +77,9 @@ export function replayServer(job: ReplayJob, plan: ReplayPlan): Promise<Replayed
   })
 }
 
-/** Calls `replay` with a base backup and its driver. If that copy is damaged or unreachable, tries its replicas. */
+/**
+ * Calls `replay` with a base backup and its driver. If that copy is damaged or unreachable, falls back to its replicas.
+ */
 export async function withBaseBackup<T extends object>(
   job: ReplayJob,
   { source, id, repository: chosen }: ReplayPlan['base'],

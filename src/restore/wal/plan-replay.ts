@@ -125,7 +125,7 @@ async function chooseBase(
   const among = bases.flatMap((base) => (isOfCluster(base, window?.systemId) ? base.id : []))
   const chooseForTime = () => choose({ target: { time, timeline }, among })
 
-  // The planner compares the time with that of an upload, which comes from another clock.
+  // The planner compares the time with the time of an upload, which comes from another clock.
   const isInside = window && Date.parse(time) <= getWindowEnd(window)
   const chosen = window
     ? (isInside && (await chooseForTime().catch(ignoreErrorCodes('TARGET_OUT_OF_RANGE')))) ||

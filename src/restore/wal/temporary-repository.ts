@@ -1,6 +1,6 @@
 /**
  * A repository in a scratch directory, for dumps that are recovered from WAL while no configured repository can store
- * them. Like the replayed server beside it, it is not encrypted.
+ * them. Like the replayed server next to it, it is not encrypted.
  */
 import { mkdir, readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'

@@ -16,7 +16,7 @@ interface UnloggedCopy extends DriverContext {
   dump: { manifest: Manifest; artifacts: ArtifactSource }
   /** A superuser's connection to the replayed database. */
   connection: string
-  /** The directory of the replayed server. The dump is loaded beside it. */
+  /** The directory of the replayed server. The dump is loaded next to it. */
   dir: string
 }
 

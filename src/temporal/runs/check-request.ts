@@ -92,7 +92,7 @@ export async function checkRunRequest(
   if (!points?.length) return
   if (id !== undefined) choosePoint(points, source, id)
 
-  // Without a recovery point, a table restore can choose an older one that still has the table.
+  // If the request names no recovery point, a table restore can choose an older point that still has the table.
   const candidates = points.filter((point) => point.id === (id ?? point.id))
   const unknown = tables && (await ifQuick(findUnknownTable(candidates, tables, timeLimit)))
   if (unknown)

@@ -65,7 +65,7 @@ export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' |
   result?: unknown
   /** Sample rows of a table restore. Only the server adds them, for a user who may see rows. */
   samples?: SampleRows[]
-  /** The progress of the running activities, including those of child runs. */
+  /** The progress of the running activities, including the activities of child runs. */
   progress?: ActivityProgress[]
   view?: RunView
   /** The reason why the run's steps (`view`) could not be queried. Usually no worker answered. */

@@ -11,7 +11,7 @@ const MAX_START_DELAY_MS = 10_000
 const SCHEDULED = 1
 
 /**
- * Returns a message for each host whose worker has not started a step of the run, with the commands that go on.
+ * Returns a message for each host whose worker has not started a step of the run, with the commands to run next.
  *
  * @param now - The present, in epoch milliseconds.
  * @param description - Saves a request if the caller has it already.

@@ -19,7 +19,7 @@ export type OnUpdateSent = () => void
 /**
  * Sends an update, and returns its result. Throws the workflow's error if the update is refused.
  *
- * An update that lets the run go on is sent twice. The first copy has expired already, so it can wait for a worker
+ * An update that lets the run continue is sent twice. The first copy has expired already, so it can wait for a worker
  * without harm, and its refusal has the time of the Temporal server. The second copy expires soon after that time. The
  * clock of this machine is never used.
  *

@@ -7,7 +7,7 @@ export interface RefreshingCache<T> {
    * Returns the cached value. If the value is missing or expired, waits for a refresh. If the value is only due for a
    * refresh, waits up to two seconds and then returns the old value.
    *
-   * @param maxWaitMs - After this time, returns even an expired value, and the refresh goes on.
+   * @param maxWaitMs - After this time, returns even an expired value, and the refresh continues.
    */
   read(maxWaitMs?: number): Promise<T>
   /** Calls the listener after each refresh. Returns a function that unsubscribes. */

@@ -80,7 +80,7 @@ export function createSemaphore(limit: number, urgentSlots = 0): Semaphore {
   }
 }
 
-/** Runs a task once a slot is free. Of the waiting tasks, the one with the lowest `priority` starts first. */
+/** Runs a task once a slot is free. The waiting task with the lowest `priority` starts first. */
 export type JobPool = <T>(task: () => Promise<T>, priority?: number) => Promise<T>
 
 /** Limits the concurrent tasks of one attempt. Once `signal` is aborted, waiting and new tasks are rejected. */

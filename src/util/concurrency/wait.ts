@@ -16,7 +16,7 @@ interface UntilOptions {
   signal?: AbortSignal
   /**
    * Called after each unsuccessful check. Whenever its result changes, `timeoutMs` starts again. Undefined means that
-   * nothing was observed, and is no change.
+   * nothing was observed, and does not count as a change.
    */
   getProgress?(): number | string | undefined
 }
@@ -88,7 +88,7 @@ export async function probeListener(host: string, port: number): Promise<ProbeAn
  * Awaits `work`, and meanwhile calls `check` after every `intervalMs`. No check is still running when this function
  * returns or throws.
  *
- * @throws The error of `work`, or of `check`. In the latter case `work` goes on, and the caller must stop it.
+ * @throws The error of `work`, or of `check`. In the latter case `work` keeps running, and the caller must stop it.
  */
 export async function watchWhile<T>(work: Promise<T>, intervalMs: number, check: () => Promise<void>): Promise<T> {
   const ended = new AbortController()

@@ -3,7 +3,7 @@ import { constants, lchown, mkdir, open } from 'node:fs/promises'
 import { basename, dirname, resolve } from 'node:path'
 import { ignoreErrno } from '../../core/errors.ts'
 
-/** If this process is root, gives a file or folder to the owner of the folder that contains it. */
+/** If this process is root, transfers a file or folder to the owner of the folder that contains it. */
 export async function inheritOwner(path: string): Promise<void> {
   if (process.getuid?.() !== 0) return
   const parent = await open(dirname(path), constants.O_DIRECTORY)

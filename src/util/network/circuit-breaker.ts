@@ -18,8 +18,8 @@ export interface Peer {
   key: string
   /**
    * Sends a cheap request over a new connection. A rejection counts as an answer too, because a refused connection or a
-   * denied request makes nobody wait. Resolve with false to report that no answer can arrive, for example without a
-   * route to the host.
+   * denied request does not make the caller wait. Resolve with false to report that no answer can arrive, for example
+   * without a route to the host.
    */
   probe(signal: AbortSignal): Promise<unknown>
   /** Builds the error that `callPeer` throws if the peer is silent. */

@@ -33,7 +33,7 @@ export const isLoopback = (host: string): boolean => host === 'localhost' || isL
 /** Returns true for a loopback host, the path or abstract name of a Unix socket, and libpq's empty default host. */
 export const isLoopbackOrSocket = (host: string): boolean => /^([/@]|$)/.test(host) || isLoopback(host)
 
-/** Returns true for link-local addresses and those of cloud metadata services, which hand out credentials. */
+/** Returns true for link-local addresses and the addresses of cloud metadata services, which hand out credentials. */
 export const isMetadataAddress = matchAddressRanges([
   '169.254.0.0/16',
   '100.100.100.200',
@@ -52,8 +52,8 @@ export function isThisMachine(host: string): boolean {
 }
 
 /**
- * Like {@link isThisMachine}, but also resolves a name. False does not prove that the host is another machine: it may
- * be behind NAT, or the lookup may have failed.
+ * Like {@link isThisMachine}, but also resolves a name. False does not guarantee that the host is another machine: it
+ * may be behind NAT, or the lookup may have failed.
  */
 export async function resolvesToThisMachine(host: string): Promise<boolean> {
   if (isThisMachine(host)) return true

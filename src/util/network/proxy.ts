@@ -83,9 +83,9 @@ export const getAwsProxyOptions = (region: string, ...urls: string[]) =>
   getAgentProxyOptions(...urls, `https://sts.${region}.amazonaws.com`)
 
 /**
- * Gives the proxy variables the same value in both cases of letters, and adds the loopback and metadata hosts to the
- * exceptions. This is for the clients that Holdfast cannot configure: those that fetch Azure's and Google's tokens, and
- * other programs.
+ * Sets the uppercase and lowercase proxy variables to the same value, and adds the loopback and metadata hosts to the
+ * exceptions. This is for the clients that Holdfast cannot configure: the libraries that fetch Azure's and Google's
+ * tokens, and other programs.
  */
 export function normalizeProxyVariables(): void {
   const set = (name: string, value: string) =>

@@ -52,7 +52,7 @@ const TLS_REQUIRED = {
   next: `set TEMPORAL_TLS=true. A private authority also needs TEMPORAL_TLS_SERVER_CA_CERT_PATH, and a client certificate ${CLIENT_VARIABLES}`,
 }
 
-/** Tries one TLS handshake with the settings of a client. Returns undefined if it shows no problem. Never throws. */
+/** Attempts one TLS handshake with the settings of a client. Returns undefined if it shows no problem. Never throws. */
 export async function findTlsProblem(
   { host, port }: { host: string; port: number },
   { tls }: ClientConnectConfig['connectionOptions'],

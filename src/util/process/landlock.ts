@@ -133,7 +133,7 @@ export async function probeLandlock(systemPaths: readonly string[]): Promise<num
   return result && abi
 }
 
-/** Describes the protection of a worker with this version of Landlock, and what stays exposed. */
+/** Describes the protection of a worker with this version of Landlock, and the remaining gaps. */
 export function describeLandlock(abi: number): string {
   const gaps = [
     abi < FIRST_ABI.truncation && "empty the worker's files, including keys and local backups",

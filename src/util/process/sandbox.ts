@@ -61,7 +61,7 @@ export interface Sandbox {
 export interface SandboxProblem {
   reason: string
   next: string
-  /** The version of Landlock that confines the programs instead. If absent, there is no sandbox. */
+  /** The version of Landlock that confines the programs instead. If absent, the programs run without a sandbox. */
   landlockAbi?: number
 }
 
@@ -105,8 +105,8 @@ export async function sandboxed(command: Command, sandbox: Sandbox): Promise<Com
 
 /**
  * Returns a command that reads the restored file or folder `path` in a sandbox, and can change no file. It keeps the
- * worker's user, because the owner of `path` must not change. There is no sandbox for a root worker in a container,
- * which could not read other users' files in it.
+ * worker's user, because the owner of `path` must not change. A root worker in a container uses no sandbox, because it
+ * could not read other users' files from inside one.
  */
 export async function sandboxedReader(command: Command, path: string): Promise<Command> {
   const mode = await findMode()
@@ -121,7 +121,7 @@ export async function sandboxedReader(command: Command, path: string): Promise<C
 
 let readersTempDir: string | undefined
 
-/** Returns the folder for the temporary files of readers under Landlock, such as those of a sort in SQLite. */
+/** Returns the folder for the temporary files of readers under Landlock, such as SQLite's sort files. */
 async function ensureReadersTempDir(): Promise<string> {
   // The system may delete an old temporary folder.
   if (readersTempDir && existsSync(readersTempDir)) return readersTempDir
@@ -178,7 +178,7 @@ function emptyEnvironment({ env }: Command): Command['env'] {
  * command.
  */
 function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivileged, hasProc }: Mode): Command {
-  // A root worker must not run untrusted data as root. For any other worker, there is no user to change to.
+  // A root worker must not run untrusted data as root. Any other worker has no user to change to.
   const user = sandbox?.keepsRoot ? undefined : (resolveRunAsUser(command.user) ?? resolveRunAsUser(SCRATCH_USER))
   const setUser = user
     ? [requireProgram({ program: 'setpriv' }), `--reuid=${user.uid}`, `--regid=${user.gid}`, '--clear-groups']
@@ -246,7 +246,9 @@ function wrap(command: Command, sandbox: Partial<Sandbox> | undefined, { isPrivi
   return { ...command, program, args, user: undefined, hasBulkOutput: false }
 }
 
-/** Translates a sandbox to a Landlock policy. There is no private /tmp, so the working directory takes its place. */
+/**
+ * Translates a sandbox to a Landlock policy. Landlock has no private /tmp, so the working directory takes its place.
+ */
 function confine(command: Command, sandbox: Sandbox, abi: number): Command {
   const toPorts = (endpoints: readonly Endpoint[] = []) => endpoints.map(({ port }) => port)
   const policy = {

@@ -23,7 +23,7 @@ export function isFromOwner({ remoteAddress, remotePort, localAddress, localPort
   return false
 }
 
-/** Returns the ID of the user who listens on this port of 127.0.0.1, or undefined if there is no such listener. */
+/** Returns the ID of the user who listens on this port of 127.0.0.1, or undefined if no such listener exists. */
 export function findListenerUid(port) {
   const uid = new RegExp(`: ${formatEndpoint('127.0.0.1', port)} 0+:0+ 0A (?:\\S+ +){3}(\\d+)`).exec(
     readSocketTable('tcp'),

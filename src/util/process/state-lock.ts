@@ -64,7 +64,9 @@ export async function lockStateDir(dir: string): Promise<StateLock> {
   return { announce, release: () => giveContentsToOwner(dir).finally(() => file.close()) }
 }
 
-/** Under sudo, gives Temporal's files to the owner of the state directory, whose next start would fail otherwise. */
+/**
+ * Under sudo, transfers Temporal's files to the owner of the state directory, whose next start would fail otherwise.
+ */
 async function giveContentsToOwner(dir: string): Promise<void> {
   if (process.getuid?.() !== 0 || !(await stat(dir).catch(ifMissing(undefined)))?.uid) return
   const args = [

@@ -21,8 +21,8 @@ const commands = new Map<string, Command>()
 const latestRuns = new Map<string, { value: Promise<string>; endedAt: number }>()
 
 /**
- * Declares the commands of a configuration. Those of an earlier configuration stay known, because its activities may
- * still be running.
+ * Declares the commands of a configuration. The commands of an earlier configuration remain registered, because its
+ * activities may still be running.
  *
  * @param folder - The working directory of the commands.
  */

@@ -64,7 +64,7 @@ export const hasCommandReference = (ref: string): boolean => listCommandReferenc
 
 /**
  * Escapes the output of a command if `before` puts it in the place of a URL's password or of a parameter's value.
- * Nobody can escape a generated token beforehand, and an IAM token contains `/`, `&` and `%`.
+ * A generated token cannot be escaped beforehand, and an IAM token contains `/`, `&` and `%`.
  */
 function escapeValue(value: string, before: string): string {
   const text = before.replace(REFERENCE, 'x')

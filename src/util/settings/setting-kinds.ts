@@ -1,7 +1,9 @@
 /** Records in the schema what each setting is, and walks a configuration together with its schema. */
 import { z } from 'zod'
 
-/** What the text of a setting is. Text without a kind is an ordinary value, which may contain secret references. */
+/**
+ * The kind of text that a setting holds. Text without a kind is an ordinary value, which may contain secret references.
+ */
 export type SettingKind =
   /** A password, token or private key. It should be a secret reference. */
   | 'secret'

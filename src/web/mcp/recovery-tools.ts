@@ -26,7 +26,7 @@ import type { SourceOverview } from '../../monitoring/status/health.ts'
 import { readTableReport } from '../../monitoring/status/table-report.ts'
 import { searchTableBriefly } from '../search-table.ts'
 
-/** A restore of a database goes on to the end of its window by itself. A restore of a server needs a later commit. */
+/** A restore of a database continues to the end of its window by itself. A restore of a server needs a later commit. */
 function formatTarget({ walSource, windows }: RecoveryHistory, window: HistoryWindow, moment: string): string {
   const [at, end] = [Date.parse(moment), getWindowEnd(window)]
   if (walSource !== undefined || at < end) return `--time ${new Date(at).toISOString()}`

@@ -89,7 +89,7 @@ export function inputField(
   label: string,
   { type = 'text', required = false, autofocus, hint, value, placeholder }: FieldOptions = {},
 ): string {
-  // A browser keeps the other entries, so that they are still there when the user returns to a refused form.
+  // A browser keeps the other entries, so that they are still filled in when the user returns to a refused form.
   const isSecret = type === 'password' || name === 'credentials'
   const attributes = `${required ? ' required' : ''}${autofocus ? ' autofocus' : ''}${isSecret ? ' autocomplete="off"' : ''}`
   const input = html`<label>${label}<input name="${name}" type="${type}"!${value && html` value="${value}"`}!${placeholder && html` placeholder="${placeholder}"`}!${attributes}></label>`

@@ -44,7 +44,7 @@ interface RestorePageData {
   points: readonly PointSummary[]
   /** The recovery point to restore. Absent if the source has none, or only safety backups. */
   selected?: ResolvedPoint
-  /** True if the source is no longer configured, so that there is no live system to restore into. */
+  /** True if the source is no longer configured, so it has no live system to restore into. */
   isRetired?: boolean
   /** True to offer a point-in-time recovery instead of the selected recovery point. */
   isPointInTime?: boolean
@@ -322,7 +322,7 @@ const renderScope = (value: string, title: string, explanation: string, isSelect
 
 /**
  * Converts the field `scope` of the restore form to workflow input, and drops the fields of the other choices. Returns
- * input without a scope unchanged, such as that of a repeated request.
+ * input without a scope unchanged, such as the input of a repeated request.
  *
  * @throws INPUT_INVALID if tables are to be restored and none is selected.
  */

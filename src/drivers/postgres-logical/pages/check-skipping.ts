@@ -16,7 +16,7 @@ const MIN_SAMPLE_STRIDE = 32
 /** Limits the size of a sample on a server with a large buffer cache. */
 const MAX_SAMPLE_PAGES = 4096
 
-/** What a delta intends to do with one table. */
+/** The plan of a delta backup for one table. */
 export interface SkipPlan {
   relation: SourceRelation
   indexed: IndexedTable

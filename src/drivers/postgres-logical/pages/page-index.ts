@@ -45,7 +45,7 @@ export interface ChainTable extends IndexedTable {
   order: number
 }
 
-/** What a delta changes in the index of one table. `length` is the new number of ranges. */
+/** The changes that a delta makes to the index of one table. `length` is the new number of ranges. */
 export interface TablePatch extends Pick<IndexedTable, 'oid' | 'horizon' | 'id'> {
   length: number
   /** For each range that was read, its number and then its `RANGE_FIELDS`. */
@@ -82,7 +82,7 @@ const MAX_TABLE_RANGES = 2 ** 19
  */
 export const MAX_GROWN_RANGES = 1.5 * MAX_TABLE_RANGES
 
-/** Returns the size of a table's ranges, given its pages and those of all indexed tables. */
+/** Returns the size of a table's ranges, given its page count and the page count of all indexed tables. */
 export const choosePagesPerRange = (tablePages: number, allPages: number): number =>
   2 ** Math.ceil(Math.log2(Math.max(1, tablePages / MAX_TABLE_RANGES, allPages / MAX_RANGES)))
 

@@ -2,7 +2,7 @@
  * Runs the queries for pages in the backup's snapshot, without harm to the application.
  *
  * Unlike the COPY of pg_dump, a query is planned. The planner locks the table's indexes, and evaluates their
- * expressions. This session therefore never waits for a lock, gives up a query if another session waits for one of
+ * expressions. This session therefore never waits for a lock, abandons a query if another session waits for one of
  * those index locks, and checks for user-defined code before each query.
  */
 import pg from 'pg'

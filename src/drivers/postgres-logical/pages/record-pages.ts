@@ -49,7 +49,7 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
     const pagesPerRange = choosePagesPerRange(pages, allPages)
     const length = Math.ceil(pages / pagesPerRange)
 
-    // The previous index can be compared only if it is still valid, and its ranges are no larger.
+    // The previous index can be compared only if it is still valid, and its ranges are not larger than the new ranges.
     const matched = matchIndex(previous, large, table, session.horizon)
     const before = typeof matched === 'object' && matched.pagesPerRange <= pagesPerRange ? matched : undefined
     if (!before)
@@ -103,7 +103,7 @@ export function createPageRecorder(session: PageSession, large: LargeTables, pre
         lastScan = counts
       }
 
-      // pg_dump goes on while its scan runs, until the waiting rows would take too much memory.
+      // pg_dump continues while its scan runs, until the waiting rows would take too much memory.
       let waitingBytes = 0
       let assigned: Promise<unknown> = Promise.resolve()
       return {

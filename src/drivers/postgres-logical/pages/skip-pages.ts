@@ -74,7 +74,7 @@ export function createPageSkipper({ session, large, index, round }: SkipperInput
   }
   if (tables.length === 0) return undefined
 
-  // A restore reads the objects of the chain fastest in their order, which is that of the full backup.
+  // A restore reads the objects of the chain fastest in their order, which is the order of the full backup.
   tables.sort((a, b) => a.indexed.order - b.indexed.order)
   const totals = { readPages: 0, skippedPages: 0, skippedBytes: 0, sampledPages: 0, sampledBytes: 0 }
   const violations: string[] = []
@@ -195,8 +195,8 @@ async function storeTable(store: TableStore, table: PlannedTable): Promise<DumpS
   // Reading only the changed pages is the cheap way, but a table may have no plan for it, and its query may fail.
   const isComplete = changed !== undefined && (await storeChangedRuns(store, { ...table, changed }, output))
 
-  // The fallback reads the whole table. COPY returns the rows in the same order, so those that are already written are
-  // dropped.
+  // The fallback reads the whole table. COPY returns the rows in the same order, so the rows that are already written
+  // are dropped.
   if (!isComplete) {
     const writtenRows = output.measure().rows
     let seenRows = 0

@@ -59,7 +59,7 @@ export class SegmentWriter {
     this.#received += bytes.copy(this.#bytes, this.#received)
     this.#options.commits?.scan(this.#bytes.subarray(0, this.#received))
 
-    // Storing the pieces again replaces those that are damaged. It fails if the server now has other WAL there, as
+    // Storing the pieces again replaces any damaged pieces. It fails if the server now has other WAL there, as
     // after a rollback of its disk.
     const last = this.#unconfirmed.at(-1)
     if (last && this.#received >= last.to) {

@@ -69,7 +69,7 @@ export async function streamWal({ connection }: { connection: string }, request:
     )
 
   if (range) {
-    // The last stored segment is received again if the server still has it, to prove that both have the same history.
+    // The last stored segment is received again if the server still has it, to confirm that both have the same history.
     if (await streamFrom(job, server, listing, { start: range.last.number, first: range.first.number })) return
 
     // The server cannot replace that segment any more. If it is damaged, the next one begins a new range.
@@ -260,7 +260,10 @@ async function streamSpan(
   }
 }
 
-/** Remembers when the server was seen at two positions: its newest one, and an earlier one that is not stored yet. */
+/**
+ * Remembers when the server was seen at two positions: its newest position, and an earlier position that is not stored
+ * yet.
+ */
 function createLagTracker(firstLsn: bigint) {
   let newest = { lsn: firstLsn, at: new Date() }
   let awaited = newest

@@ -3,7 +3,7 @@ import { z } from 'zod'
 import { plainUrl, secret } from '../../../util/settings/values.ts'
 import { caFile, commonFields, id, locateBelow, type StoreDescription } from '../description.ts'
 
-/** The variables of the Azure CLI. Only the first one that is set is used. */
+/** The variables of the Azure CLI. Only the first variable that is set is used. */
 const secretVariables = { sasToken: 'AZURE_STORAGE_SAS_TOKEN', accountKey: 'AZURE_STORAGE_KEY' }
 
 const schema = z

@@ -46,7 +46,7 @@ export function createS3Listing(context: S3Context): Required<Pick<Store, 'list'
   async function readOrderedPage(prefix: string, startAfter?: string): Promise<ObjectPage | undefined> {
     const page = await findFirstPage(readPages(prefix, startAfter))
 
-    // A part of a listing can be in order by chance. A passed test proves nothing if the prefix has no objects.
+    // A part of a listing can be in order by chance. A passed test is inconclusive if the prefix has no objects.
     if (hasKeyOrder === undefined && (startAfter || !page.isLast)) {
       if (!(await canListAfterAnyKey(fullKey(prefix), createRequest(prefix)))) hasKeyOrder = false
       else if (page.objects.length > 0) hasKeyOrder ??= true
