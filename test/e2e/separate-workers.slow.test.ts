@@ -19,6 +19,7 @@ import { registerSearchAttributes } from '../../src/temporal/search-attributes.t
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { holdfast, interrupt } from '../support/cli.ts'
 import { type RunningUp, startServer, WAIT } from '../support/up.ts'
+import { freePort } from '../../scripts/toolbox/ports.ts'
 
 type Cluster = Awaited<ReturnType<typeof createCluster>>
 type Change = (config: ReturnType<typeof parse>) => void
@@ -222,4 +223,18 @@ describe('if the control worker is down', () => {
     await handle.result()
     expect(await countInvoices(current)).toBe(200)
   })
+})
+
+test('a server that is down does not stop the discovery on another one', { timeout: 240_000 }, async () => {
+  const down = `host=127.0.0.1 port=${await freePort()}`
+  await configure('holdfast', (config) => {
+    const server = { ...config.sources.shop, allDatabases: { exclude: ['shop'] } }
+    config.sources = { down: { ...server, connection: down }, up: { ...server, connection: current.connection() } }
+  })
+  await configure('control')
+  await current.query('create database crm')
+
+  const listSchedules = async () => (await Array.fromAsync(client.schedule.list())).map(({ scheduleId }) => scheduleId)
+  await expect.poll(listSchedules, WAIT).toContain('holdfast/crm/logical')
+  expect(await listReasons()).toContainEqual(expect.objectContaining({ detail: expect.stringContaining('down') }))
 })
