@@ -317,7 +317,7 @@ function formatFailoverDetails({ to, phases, fenceVerified, loss, protection }: 
 }
 
 const formatStandbyDetails = (report: StandbyReport): Lines => [
-  report.method === 'none' ? 'there was nothing to do' : formatRebuildMethod(report),
+  report.method === 'none' ? undefined : formatRebuildMethod(report),
   ...formatLostWrites(report.lostWrites),
   formatOldDataDir(report.standby, report.keptDataDir),
 ]

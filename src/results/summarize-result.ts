@@ -72,10 +72,10 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
     ...listLostWrites(report.lostWrites),
     ...listSwitchProblems(report.switch),
   ],
-  rebuildStandby: ({ standby, primary, method, lostWrites }) => [
-    `${standby} streams from ${primary}`,
-    ...(method === 'none' ? [] : listLostWrites(lostWrites)),
-  ],
+  rebuildStandby: ({ group, standby, primary, method, lostWrites }) =>
+    method === 'none'
+      ? [`${standby} streams from ${primary} in ${group}: there was nothing to do`]
+      : [`${standby} streams from ${primary}`, ...listLostWrites(lostWrites)],
   evaluateReadiness: ({ group, ready, checks }) => [
     `${group} is ${ready ? '' : 'not '}ready for a failover`,
     ...checks.flatMap(({ ok, name, detail }) => (ok ? [] : `${name}: ${detail}`)),

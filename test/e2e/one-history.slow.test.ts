@@ -115,7 +115,7 @@ const COLUMNS: Record<string, (row: Row) => Promise<void>> = {
     const format = (time: string) => formatLocalTime(time, 'seconds')
     expect(listed).toEqual(windows.map(({ from, to }) => `<li>${formatWindow(from, to, format)}</li>`))
     await expect
-      .poll(async () => (await readPage(`/sources/${source}`)).includes('Can go back to'), WAIT)
+      .poll(async () => (await readPage(`/sources/${source}`)).includes('It can go back to any second'), WAIT)
       .toBe(windows.length > 0)
   },
 

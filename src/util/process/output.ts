@@ -89,10 +89,15 @@ export function describeExit({ code, signal }: Exit): string {
   return code === null ? 'could not be started' : `exited with ${code}`
 }
 
-/** Returns the last lines of stderr, with the secrets from the command's environment masked. */
+/** Returns the last lines of stderr, or the lines from its last error on, with the secrets from the command's environment masked. */
 export function formatStderrTail(stderr: string, command: Command): string {
-  const lines = maskEnvironment(stderr, command).trimEnd().split('\n').slice(-TAIL_LINES)
-  // A long line, such as a quoted statement, must not push out the error message before it.
+  const all = maskEnvironment(stderr, command).trimEnd().split('\n')
+  // A quoted statement, with many lines or with a long one, must not push out the error message before it.
+  const errorAt = all.findLastIndex((line) => /^[\w-]+: error: /.test(line))
+  const lines =
+    errorAt >= 0 && errorAt < all.length - TAIL_LINES
+      ? all.slice(errorAt, errorAt + TAIL_LINES)
+      : all.slice(-TAIL_LINES)
   const half = TAIL_CHARS / 4
   const tail = lines
     .map((line, at) => (at > 0 && line.length > 2 * half ? `${line.slice(0, half)}…${line.slice(-half)}` : line))

@@ -231,10 +231,11 @@ describe('a dump of a database whose name looks like a pattern or connection str
       create table t2 partition of t default; insert into t select i, 'é' || i from generate_series(1, 100) i;
       create index t_n on t (flat(n)); comment on index t_n is 'search'; alter table t owner to counter;
       alter table t1 owner to counter; alter table t2 owner to counter`
-    // Servers that are newer than the client programs add the pg_attver option.
+    // Since 15.20, a server adds the pg_attver option itself. An older one gets it here.
     const momentAndServerNotes = `create table moments (at timestamptz check (at > '2024-07-01 12:00+00'), noted int, mixed int);
       insert into moments values ('2025-01-01 00:00+00', 1, 1); alter table moments alter mixed set (n_distinct = 5);
-      update pg_attribute set attoptions = array_append(attoptions, 'pg_attver=3') where attrelid = 'moments'::regclass and attname in ('noted', 'mixed')`
+      update pg_attribute set attoptions = array_append(attoptions, 'pg_attver=3') where attrelid = 'moments'::regclass and attname in ('noted', 'mixed')
+        and coalesce(attoptions::text, '') not like '%pg_attver=%'`
     const materializedViews = `create table items (w text); insert into items values ('one');
       create function n_items() returns bigint language sql stable as 'select count(*) from items';
       create materialized view by_path as select n_items() as n; create extension postgres_fdw;

@@ -185,7 +185,11 @@ describe.skipIf(!lookUpProgram('postgres-17-extensions'))('a source with its own
     const verify = async (runId: string, attempt: number, message?: string) => {
       const driver = message ? { ...real, restore: () => Promise.reject(errors.processFailed(message)) } : real
       const services = {
-        config: { encryption: { identityFile: repository.identity.file }, sources: { orders: configOf() } },
+        config: {
+          encryption: { identityFile: repository.identity.file },
+          sources: { orders: configOf() },
+          repositories: {},
+        },
         ...{ store: async () => repository.store, catalog: async () => catalog },
         ...{ repositoryDriver: async () => driver, scratchRoot: () => root },
       } as unknown as Services

@@ -55,6 +55,13 @@ describe('run', () => {
     })
   })
 
+  it('reports the error of a PostgreSQL program that quotes a long statement after it', async () => {
+    const script = 'echo "pg_dump: error: query failed" >&2; seq 50 >&2; exit 1'
+    await expect(run({ program: 'sh', args: ['-c', script] })).rejects.toMatchObject({
+      details: { stderr: expect.stringMatching(/^pg_dump: error: query failed\n/) },
+    })
+  })
+
   it('keeps the beginning of stdout and the end of stderr, and marks the truncation', async () => {
     const result = await run(shell('seq 1 2000; seq 1 2000 >&2'), { maxOutputBytes: 100 })
     expect(result.truncated).toBe(true)
