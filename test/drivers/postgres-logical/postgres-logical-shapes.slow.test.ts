@@ -234,7 +234,7 @@ describe('a dump of a database whose name looks like a pattern or connection str
     // Since 15.20, a server adds the pg_attver option itself. An older one gets it here.
     const momentAndServerNotes = `create table moments (at timestamptz check (at > '2024-07-01 12:00+00'), noted int, mixed int);
       insert into moments values ('2025-01-01 00:00+00', 1, 1); alter table moments alter mixed set (n_distinct = 5);
-      update pg_attribute set attoptions = array_append(attoptions, 'pg_attver=3') where attrelid = 'moments'::regclass and attname in ('noted', 'mixed')
+      update pg_attribute set attoptions = array_append(attoptions, 'pg_attver=33') where attrelid = 'moments'::regclass and attname in ('noted', 'mixed')
         and coalesce(attoptions::text, '') not like '%pg_attver=%'`
     const materializedViews = `create table items (w text); insert into items values ('one');
       create function n_items() returns bigint language sql stable as 'select count(*) from items';
@@ -246,8 +246,10 @@ describe('a dump of a database whose name looks like a pattern or connection str
     await createDatabase(name)
     for (const sql of [partitionsAndInheritance, indexThatNeedsRights, momentAndServerNotes, materializedViews])
       await cluster.query(sql, name)
+    // The restored server may add a pg_attver of its own, which has another value.
     const optionsOf = (column: string) =>
-      `(select attoptions from pg_attribute where attname = '${column}') as ${column}`
+      `(select array_agg(o) from pg_attribute, unnest(attoptions) o
+        where attname = '${column}' and (o = 'pg_attver=33' or o not like 'pg_attver=%')) as ${column}`
     restored = await roundTrip(
       driverOf({}, cluster.connection(`'${name}'`)),
       `select (select count(*)::int from shirts) as shirts, (select count(*)::int from t) as indexed, (select n::int from by_path) as by_path,
