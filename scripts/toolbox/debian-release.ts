@@ -87,17 +87,20 @@ export async function openRelease(name: string, state: string, signal?: AbortSig
 }
 
 /**
- * Returns the URL of the system's Debian mirror.
+ * Returns the URL of the system's mirror of a Debian archive.
  *
  * @throws TOOL_MISSING if the package lists name no Debian mirror.
  */
-export async function findDebianMirror(signal: AbortSignal | undefined): Promise<string> {
+export async function findDebianMirror(
+  signal: AbortSignal | undefined,
+  archive: 'debian' | 'debian-security' = 'debian',
+): Promise<string> {
   const args = ['indextargets', '--format', '$(ORIGIN) $(REPO_URI)', 'Created-By: Packages']
   const { stdout } = await run({ program: 'apt-get', args }, { signal })
-  const [, found] = /^Debian (\S+\/debian)\/?$/m.exec(stdout) ?? []
+  const [, found] = new RegExp(`^Debian (\\S+/${archive})/?$`, 'm').exec(stdout) ?? []
   if (found) return found
   throw new HoldfastError('TOOL_MISSING', "No Debian mirror found in this machine's package lists", {
     object: 'apt-get',
-    next: 'add a line "deb <mirror>/debian <release> main" to /etc/apt/sources.list if it is missing, then run apt-get update',
+    next: `add a line "deb <mirror>/${archive} <release> main" to /etc/apt/sources.list if it is missing, then run apt-get update`,
   })
 }

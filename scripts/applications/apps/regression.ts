@@ -8,13 +8,17 @@ import { createPostgresDir } from '../../toolbox/postgres.ts'
 import { type Application, buildCommand, DATABASE } from '../application.ts'
 import { installOnce } from '../install.ts'
 
-const VERSION = '15.18'
-const SHA256 = '11df0df97fe3ea4ba9a791faaf39cee1d2fe571e78885b5b55d8517d27c323b4'
+/**
+ * Newer versions of psql skip the lines after a failed `COPY FROM STDIN`, so they would run only a part of the tests of
+ * 15.18 and earlier.
+ */
+const VERSION = '15.20'
+const SHA256 = '30e65cbbb771a39b553ed2df7e65622e65647aed55dbc19bd0fe853ff0a08442'
 const ARCHIVE = `postgresql-15_${VERSION}.orig.tar.bz2`
 
 /** Unpacks the regression tests of Debian's source package into `folder`. */
 async function download(folder: string, signal: AbortSignal): Promise<void> {
-  const url = `${await findDebianMirror(signal)}/pool/main/p/postgresql-15/${ARCHIVE}`
+  const url = `${await findDebianMirror(signal, 'debian-security')}/pool/updates/main/p/postgresql-15/${ARCHIVE}`
   const file = join(folder, ARCHIVE)
   // apt's own downloader uses the proxy settings of apt, and compares the checksum.
   await run(
