@@ -1,4 +1,4 @@
-/** Checks that messages and documents name only commands that exist. */
+/** Checks that messages and documents name only commands and options that exist. */
 import { globSync, readFileSync } from 'node:fs'
 import { join } from 'node:path'
 import { expect, it } from 'vitest'
@@ -32,6 +32,30 @@ function findUnknownCommands(text: string): string[] {
   })
 }
 
+/** The end of a command: of its line, string or code span, a pipe, the next sentence or command, or `--`. */
+const COMMAND_END = /[\n`;|&]|[.,)] |\bholdfast | -- /
+
+function findUnknownOptions(text: string): string[] {
+  return [...text.matchAll(MENTION)].flatMap(({ 0: mention, 1: name, 2: subcommand, index }) => {
+    const command = program.commands.find((candidate) => candidate.name() === name)
+    const leaf = command?.commands.find((candidate) => candidate.name() === subcommand) ?? command
+    if (!leaf || leaf.commands.length > 0) return []
+
+    const known = [program, command, leaf].flatMap((level) => level?.options.map(({ long }) => long))
+    const [rest = ''] = text.slice(index + mention.length).split(COMMAND_END, 1)
+    const options = rest.match(/(?<= )--[a-z][a-z-]*/g) ?? []
+    return options
+      .filter((option) => option !== '--help' && !known.includes(option))
+      .map((option) => `${mention} ${option}`)
+  })
+}
+
+it('recognizes an option that belongs to another command', () => {
+  expect(findUnknownOptions('holdfast backup orders --json --in-place; holdfast restore orders --in-place')).toEqual([
+    'holdfast backup orders --in-place',
+  ])
+})
+
 it('recognizes unknown commands and subcommands', () => {
   const unknown = ['holdfast bakcup orders', 'holdfast run aprove', 'holdfast --config x.yaml wal psuh']
   expect(findUnknownCommands([...unknown, 'holdfast run approve x', 'holdfast backup orders'].join('\n'))).toEqual(
@@ -39,11 +63,12 @@ it('recognizes unknown commands and subcommands', () => {
   )
 })
 
-it('finds no unknown command in the production code or the documentation', () => {
+it('finds no unknown command or option in the production code or the documentation', () => {
   const files = globSync(FILES, { cwd: ROOT, exclude: [...GENERATED_FILES, 'docs/node_modules'] })
   expect(files.length).toBeGreaterThan(100)
-  const unknown = files.flatMap((file) =>
-    findUnknownCommands(readFileSync(join(ROOT, file), 'utf8')).map((text) => `${file}: ${text}`),
-  )
+  const unknown = files.flatMap((file) => {
+    const text = readFileSync(join(ROOT, file), 'utf8')
+    return [...findUnknownCommands(text), ...findUnknownOptions(text)].map((mention) => `${file}: ${mention}`)
+  })
   expect(unknown).toEqual([])
 })
