@@ -1,6 +1,5 @@
 /** Formats the result of a run as lines for the terminal. The page shows them as its details. */
 import { formatWalReplay } from '../core/wal/wal-replay.ts'
-import { describeParents } from '../core/points/delta-policy.ts'
 import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../contract/failover.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type {
@@ -13,16 +12,7 @@ import type {
   VerificationResult,
   WorkflowResults,
 } from '../contract/results.ts'
-import {
-  formatBytes,
-  formatColumns,
-  formatDuration,
-  formatLocalTime,
-  formatShortList,
-  formatStopPosition,
-  plural,
-  printable,
-} from '../core/format.ts'
+import { formatColumns, formatLocalTime, formatShortList, plural, printable } from '../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../core/measurement.ts'
 import { omissionLines } from '../core/points/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand, formatRevertOptions } from '../core/shell.ts'
@@ -41,9 +31,13 @@ import {
 import { describeCandidate, formatUndoCommand } from '../contract/undo.ts'
 import { formatRepositoryCheck } from '../contract/repository-check.ts'
 import {
+  describeBackup,
+  describeBackupVerification,
   describeCopiedObjects,
-  describeDestination,
+  describePromotion,
+  describeRestore,
   describeStandbyUpdate,
+  describeVerification,
   type Lines,
   summarizeResult,
 } from './summarize-result.ts'
@@ -63,7 +57,7 @@ const RESULT_DETAILS: { [T in WorkflowType]?: (result: WorkflowResults[T]) => Li
   rebuildStandby: (report) => formatStandbyDetails(report),
 }
 
-/** The results that have a layout of their own, such as a preview with its table and its commands. */
+/** The results that have a layout of their own around the shared description, such as a preview with its table. */
 const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) => Lines } = {
   backup: formatBackupResult,
   verifyRestore: formatVerificationResult,
@@ -83,10 +77,10 @@ const RESULT_FORMATTERS: { [T in WorkflowType]?: (result: WorkflowResults[T]) =>
     ...[...new Set([...update.notes, ...formatDifferences(update)])].map((note) => `  ${note}`),
     ...formatWarnings(update.warnings),
   ],
-  promoteWarmStandby: ({ address, recoveryPoint, notes, warnings }) => [
-    `promoted ${address}, with the data of ${recoveryPoint}`,
-    ...notes.map((note) => `  ${note}`),
-    ...formatWarnings(warnings),
+  promoteWarmStandby: (promotion) => [
+    describePromotion(promotion),
+    ...promotion.notes.map((note) => `  ${note}`),
+    ...formatWarnings(promotion.warnings),
   ],
   drill: formatDrillReport,
 }
@@ -121,27 +115,14 @@ export const formatWarnings = (warnings: readonly Warning[] = []): string[] =>
   warnings.map((warning) => `warning: ${formatWarning(warning)}`)
 
 function formatBackupResult(result: BackupResult): Lines {
-  const {
-    id,
-    storedBytes,
-    seconds,
-    warnings,
-    omissions,
-    notes = [],
-    verification,
-    replicas = [],
-    pruned,
-    repository,
-    storedIn = [],
-  } = result
-  const delta = describeParents(result.parents)
+  const { id, warnings, omissions, notes = [], replicas = [], pruned, storedIn = [] } = result
   return [
-    `Recovery point ${id}${repository ? ` in ${repository}` : ''}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}${delta ? `, as a ${delta}` : ''}`,
+    describeBackup(result),
     ...storedIn.map((other) => (other.id === id ? undefined : `Recovery point ${other.id} in ${other.repository}`)),
     ...formatWarnings(warnings),
     ...omissionLines(omissions),
     ...notes.map((note) => `note: ${note}`),
-    verification && `Verification (${verification.depth}): ${verification.ok ? 'passed' : 'FAILED'}`,
+    describeBackupVerification(result),
     replicas.length > 0 ? `Replicated to ${replicas.join(', ')}` : undefined,
     ...formatPruned(pruned),
   ]
@@ -158,10 +139,9 @@ export function formatPruned(pruned: readonly PruneSummary[] = []): string[] {
 }
 
 function formatVerificationResult(result: VerificationResult): string[] {
-  const { id, repository, depth, passed, checks, seconds, failures = [], notes = [], warnings } = result
-  const action = depth === 'list' || depth === 'read' ? 'was checked without a restore' : 'was restored and compared'
+  const { failures = [], notes = [], warnings } = result
   return [
-    `${id}${repository ? ` in ${repository}` : ''} ${action}: ${passed} of ${checks} checks passed, in ${formatDuration(seconds)} (${depth})`,
+    describeVerification(result),
     ...failures.map((failure) => `FAILED ${failure}`),
     ...(result.walReplay ? [formatWalReplay(result.walReplay)] : []),
     ...notes.map((note) => `note: ${note}`),
@@ -171,12 +151,10 @@ function formatVerificationResult(result: VerificationResult): string[] {
 
 /** Formats the report of a restore or of a point-in-time recovery. */
 function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
-  const { repository, warnings, host, connection, connect, undo, notes = [] } = report
+  const { warnings, host, connection, connect, undo, notes = [] } = report
   const isRecovery = 'base' in report
   const heading = [
-    isRecovery
-      ? `recovered from ${report.base} ${repository ? `in ${repository} ` : ''}to ${formatStopPosition(report.stoppedAt)} in ${report.seconds.toFixed(1)} s`
-      : `restored ${undo ? `the state before transaction ${undo.xid}` : report.id} ${repository ? `from ${repository} ` : ''}${describeDestination(report)}`,
+    describeRestore(report),
     ...formatWarnings(warnings),
     connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
     report.partialTables &&

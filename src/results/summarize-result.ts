@@ -2,11 +2,19 @@
 import { listDrillProblems } from '../contract/drills.ts'
 import type { LostWrites, SwitchReport } from '../contract/failover.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
-import type { CopyBackResult, RecoveryReport, RestoreReport, WorkflowResults } from '../contract/results.ts'
+import type {
+  BackupResult,
+  VerificationResult,
+  CopyBackResult,
+  RecoveryReport,
+  RestoreReport,
+  WorkflowResults,
+} from '../contract/results.ts'
 import type { RunCompletion } from '../contract/updates-and-signals.ts'
 import {
   formatRowCount,
   formatBytes,
+  formatDuration,
   formatLocalTime,
   formatShortList,
   formatStopPosition,
@@ -14,7 +22,9 @@ import {
   capitalize,
 } from '../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../core/measurement.ts'
+import { describeParents } from '../core/points/delta-policy.ts'
 import { omissionWarnings } from '../core/points/omissions.ts'
+import { isRestoreDepth } from '../core/points/verification-depths.ts'
 import { formatWarning, type Warning } from '../core/warnings.ts'
 import { formatRepositoryCheck } from '../contract/repository-check.ts'
 import type { WarmStandbyUpdate } from '../contract/warm-standby.ts'
@@ -32,27 +42,19 @@ const sum = (numbers: number[]): number => numbers.reduce((total, number) => tot
 const countPoints = (count: number): string => plural(count, 'recovery point')
 
 const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSummary } = {
-  backup: ({ id, storedBytes, verification, omissions }) => [
-    `The recovery point ${id} (${formatBytes(storedBytes)}) is stored${verification?.ok ? `, and has passed its verification (${verification.depth})` : ''}`,
-    verification?.ok === false ? 'Its verification has failed' : undefined,
-    ...omissionWarnings(omissions).map(formatWarning),
+  backup: (result) => [
+    [describeBackup(result), describeBackupVerification(result)].filter(Boolean).join('. '),
+    result.verification?.ok === false ? 'Its verification has failed' : undefined,
+    ...omissionWarnings(result.omissions).map(formatWarning),
   ],
   backupWhenDue: ({ due, detail }) => [`${due ? 'A' : 'No'} backup was due: ${detail}`],
   backupSet: ({ id, members }) => [
     `The recovery set ${id} has ${countMembers(members)}`,
     ...listMemberProblems(members),
   ],
-  verifyRestore: ({ id, passed, checks, depth, failures = [] }) => [
-    `The recovery point ${id} has passed ${passed} of ${plural(checks, 'check')} (${depth})`,
-    ...failures,
-  ],
-  restore: (report) => [
-    describeTables(report) ?? `The recovery point ${report.id} was restored ${describeDestination(report)}`,
-  ],
-  pointInTimeRecovery: (report) => [
-    describeTables(report) ??
-      `A new instance was recovered to ${report.stoppedAt.time ? formatLocalTime(report.stoppedAt.time, 'seconds') : formatStopPosition(report.stoppedAt)}`,
-  ],
+  verifyRestore: (result) => [describeVerification(result), ...(result.failures ?? [])],
+  restore: (report) => [capitalize(describeRestore(report))],
+  pointInTimeRecovery: (report) => [capitalize(describeRestore(report))],
   copyBack: (result) => [`The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`],
   recoverSite: (result) => [describeSiteRecovery(result), ...listMemberProblems(result.members)],
   rebuildProjection: ({ projection }) => [`The application has accepted the request to rebuild ${projection}`],
@@ -63,9 +65,7 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   keepInstance: ({ instance }) => [`The instance ${instance} no longer expires`],
   dropKeptDatabase: ({ database }) => [`The database ${database} was dropped`],
   updateWarmStandby: (update) => [capitalize(describeStandbyUpdate(update))],
-  promoteWarmStandby: ({ database, server, recoveryPoint }) => [
-    `${database} on ${server} is open, with the data of ${recoveryPoint}`,
-  ],
+  promoteWarmStandby: (promotion) => [capitalize(describePromotion(promotion))],
   failover: (report) => [describeFailover(report), ...listSwitchProblems(report)],
   failback: (report) => [
     describeFailback(report),
@@ -123,11 +123,6 @@ const listMemberProblems = (members: Members): Lines =>
   members.map(({ source, problem }) => problem && `${source}: ${problem}`)
 const countMembers = (members: Members): string =>
   `${members.filter(({ problem }) => !problem).length} of ${plural(members.length, 'source')}`
-
-const describeTables = ({ tables = [] }: RestoreReport | RecoveryReport): string | undefined =>
-  tables.length === 0
-    ? undefined
-    : `A new instance has ${formatShortList(tables.map(({ name }) => name))}, and the live database has not changed`
 
 const listSwitchProblems = ({ loss, fenceVerified, fence, notes = [] }: SwitchReport): Lines => [
   loss.isZero ? undefined : `Loss: ${loss.text}`,
@@ -207,10 +202,43 @@ export function describeStandbyUpdate({
   return `the warm standby on ${server} has ${recoveryPoint}: ${changes[method]} (${seconds.toFixed(1)} s)`
 }
 
-/**
- * Says where a restore has put the data, such as `in place`. The terminal, the page and the report share this phrase.
- */
-export function describeDestination({ target, database, server }: RestoreReport): string {
+/** Says which database the promotion of a warm standby has opened. */
+export const describePromotion = ({ address, recoveryPoint }: WorkflowResults['promoteWarmStandby']): string =>
+  `promoted ${address}, with the data of ${recoveryPoint}`
+
+/** Says what a backup has stored, and how long that took. */
+export function describeBackup({ id, repository, storedBytes, seconds, parents }: BackupResult): string {
+  const delta = describeParents(parents)
+  return `Recovery point ${id}${formatLocation(repository)}: ${formatBytes(storedBytes)} stored in ${formatDuration(seconds)}${delta ? `, as a ${delta}` : ''}`
+}
+
+/** Gives the outcome of the verification that followed a backup. Returns undefined if there was none. */
+export const describeBackupVerification = ({ verification }: BackupResult): string | undefined =>
+  verification && `Verification (${verification.depth}): ${verification.ok ? 'passed' : 'FAILED'}`
+
+/** Says whether a verification has restored the recovery point, and how many checks passed. */
+export function describeVerification({ id, repository, depth, passed, checks, seconds }: VerificationResult): string {
+  const action = isRestoreDepth(depth) ? 'was restored and compared' : 'was checked without a restore'
+  return `${id}${formatLocation(repository)} ${action}: ${passed} of ${checks} checks passed, in ${formatDuration(seconds)} (${depth})`
+}
+
+/** Says which state a restore or a point-in-time recovery has brought back, and where. */
+export function describeRestore(report: RestoreReport | RecoveryReport): string {
+  const { repository, undo } = report
+  if ('base' in report)
+    return `recovered a new instance to ${describeMoment(report.stoppedAt)}, from ${report.base}${formatLocation(repository)}`
+  const state = undo ? `the state before transaction ${undo.xid}` : report.id
+  return `restored ${state}${repository ? ` from ${repository}` : ''} ${describeDestination(report)}`
+}
+
+function describeMoment({ time, ...position }: RecoveryReport['stoppedAt']): string {
+  const exact = formatStopPosition(position)
+  return time ? `${formatLocalTime(time, 'seconds')}${exact && ` (${exact})`}` : exact
+}
+
+const formatLocation = (repository: string | undefined): string => (repository ? ` in ${repository}` : '')
+
+function describeDestination({ target, database, server }: RestoreReport): string {
   if (target === 'server') return `to ${database} on ${server}`
   return target === 'in-place' ? 'in place' : 'to a new instance'
 }

@@ -149,11 +149,12 @@ async function completeSwitchOver(
   run.phase('traffic')
   // A name server that did not answer for the plan gets one attempt before the run asks an operator.
   const dnsWorker = plan.traffic.includes(null) ? controlWith({ retry: { maximumAttempts: 1 } }) : control
+  const unchanged = plan.traffic.length > 0 ? 'already up to date' : 'no DNS record is configured'
   const traffic = await steps.skippable(
     'updateDns',
     'clients are not sent to the new primary',
     () => dnsWorker.updateDns({ group, to, previous: plan.traffic }, `to ${to}`),
-    ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : 'already up to date'),
+    ({ changed, confirmedBy }) => (changed ? `confirmed by ${confirmedBy.join(', ')}` : unchanged),
   )
   await ownSteps.releaseClients(traffic?.dnsCacheExpiresAt)
   // The user's steps may write to the database, so they need the standby too.

@@ -106,7 +106,7 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
   // files.
   const isOpenForWriting = job.sink.attachment?.write && (await findOpenFiles())
   const trust = await openTimestampTrust(job)
-  job.onProgress({ phase: 'tree', bytes: 0 })
+  job.onProgress({ phase: 'read the files', bytes: 0 })
   const tree = openWriter(job, 'tree.tar', 'tree', SEGMENT_BYTES)
   const index = openWriter(job, 'index.jsonl', 'index')
   const isStored = (identity: string) => tree.has(identity) && index.has(identity)
@@ -146,7 +146,7 @@ async function storeTree(job: FilesBackupJob, selection: FileSelection, report: 
       if (section.entry.type === 'link') report.omissions.add(OUTSIDE_LINK, await findOutsideTarget(section.entry.path))
       if (counts.bytes - reported.bytes <= PROGRESS_BYTES && counts.files - reported.files <= PROGRESS_FILES) continue
       reported = { ...counts }
-      job.onProgress({ phase: 'tree', bytes: counts.bytes })
+      job.onProgress({ phase: 'read the files', bytes: counts.bytes })
     }
     tree.append(END_OF_ARCHIVE)
     const artifacts = (await Promise.all([tree.end(), index.end()])).flat()

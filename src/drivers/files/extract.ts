@@ -149,7 +149,7 @@ async function* readCheckedArchive(
   let reportedBytes = 0
   let isExtracted = false
   let expected: TreeEntry | undefined
-  job.onProgress({ phase: 'tree', bytes })
+  job.onProgress({ phase: 'extract the files', bytes })
   try {
     for await (const piece of readTar(readArchive(job, dir, requested))) {
       if (piece.kind === 'header') isExtracted = requested.isExtracted(piece.member.path)
@@ -179,7 +179,7 @@ async function* readCheckedArchive(
       yield Buffer.concat(output.splice(0))
       if (bytes - reportedBytes < PROGRESS_BYTES) continue
       reportedBytes = bytes
-      job.onProgress({ phase: 'tree', bytes })
+      job.onProgress({ phase: 'extract the files', bytes })
     }
     if (!(await index.next()).done)
       throw errors.integrity('the archive has fewer files than its index', { object: getIndexPath(dir) })

@@ -123,7 +123,7 @@ export async function commitStagedTree(
     await openSwapJournal(dir).write(journal)
   }
   await requireToken(dir, token)
-  job.onProgress({ phase: 'swap' })
+  job.onProgress({ phase: 'move the files into place' })
   const paths = { root, tree: getTreePath(dir), keptDir: journal.keptDir, mounts: await listMounts(root) }
   if (journal.method === 'rename') await swapWholeTree(job, paths, journal.confirmed)
   else await swapFileByFile(job, paths, await compare())
@@ -294,7 +294,7 @@ async function applyChanges(job: SwapJob, paths: SwapPaths, comparison: TreeComp
     else if (entry.type === 'folder') removedFolders.push(entry.path)
     else await moveToKeptDir(paths, entry.path)
     applied += 1
-    if (applied % 500 === 0) job.onProgress({ phase: 'swap' })
+    if (applied % 500 === 0) job.onProgress({ phase: 'move the files into place' })
   }
   // Remove directories last, deepest first. A directory that still has files outside the selection is not removed.
   for (const folder of removedFolders.reverse()) {

@@ -47,7 +47,7 @@ export async function restore(job: NatsRestoreJob, maxPayload?: number): Promise
     ', or set programs.server of the source',
   )
   await requireSpace(dir, streams)
-  onProgress({ phase: 'instance' })
+  onProgress({ phase: 'start a temporary server' })
   await ensureScratch(job, program, maxPayload)
 
   const restored: RestoredStream[] = []

@@ -64,7 +64,7 @@ export const inPlace = commitOnce<VaultSourceConfig, string>({
         object: file,
         next: 'start the restore again',
       })
-    job.onProgress({ phase: 'swap' })
+    job.onProgress({ phase: 'restore the snapshot' })
     await job.requireCurrent?.()
     if (cluster === recordedClusterId(job.manifest)) return restoreSameCluster(job, vault)
     const journal = openCommitJournal(job.dir)

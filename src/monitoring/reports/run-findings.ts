@@ -11,14 +11,14 @@ import type {
 } from '../../contract/drills.ts'
 import type { FailbackReport, FailoverReport, SwitchReport } from '../../contract/failover.ts'
 import type { RecoveryReport, RestoreReport, SiteRecoveryResult } from '../../contract/results.ts'
-import { formatBytes, formatStopPosition, plural } from '../../core/format.ts'
+import { capitalize, formatBytes, formatStopPosition, plural } from '../../core/format.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import type { RecordedRun } from './find-run.ts'
 import {
   describeFailback,
   describeFailover,
+  describeRestore,
   describeSiteRecovery,
-  describeDestination,
 } from '../../results/summarize-result.ts'
 
 /** A failed advisory check does not stop a failover. */
@@ -232,11 +232,11 @@ const NOT_COMPARED =
   'A comparison of the restored contents with the source. Only a verification or a restore drill makes it.'
 
 function collectRestoreFindings(report: RestoreReport): Partial<RunFindings> {
-  const { source, id, target, bytes, host, safetyBackup, notes = [] } = report
+  const { target, bytes, host, safetyBackup, notes = [] } = report
   const isInPlace = target === 'in-place'
   const saved = safetyBackup ? ` The replaced data is in the recovery point ${safetyBackup}.` : ''
   return {
-    summary: `The recovery point ${id} of ${source} (${formatBytes(bytes)}) was restored ${describeDestination(report)}.${saved}`,
+    summary: `${capitalize(describeRestore(report))} (${formatBytes(bytes)}).${saved}`,
     recoveries: toRecoveries('restore', report),
     skipped: [
       ...(target === 'server' ? [] : [NOT_COMPARED]),
@@ -248,12 +248,12 @@ function collectRestoreFindings(report: RestoreReport): Partial<RunFindings> {
 }
 
 function collectPointInTimeRecoveryFindings(report: RecoveryReport): Partial<RunFindings> {
-  const { source, base, instance, target, stoppedAt, host, notes } = report
+  const { instance, target, stoppedAt, host, notes } = report
   const expected = Object.entries(target).map(([kind, value]) =>
     kind === 'endOfLog' ? 'the end of the archive' : `${kind} ${value}`,
   )
   return {
-    summary: `${source} was recovered from ${base} and its WAL to the new instance ${instance}.`,
+    summary: `${capitalize(describeRestore(report))}. Its name is ${instance}.`,
     recoveries: toRecoveries('restore', report),
     checks: [
       {

@@ -159,7 +159,7 @@ export function createRelease(): Pick<RunningDump, 'release'> & { released: Prom
 /** Stores the roles and tablespaces of the server. */
 export async function storeGlobals(job: DumpJob): Promise<Artifact> {
   const { config, info } = job
-  job.onProgress({ phase: 'globals' })
+  job.onProgress({ phase: 'dump the roles' })
   const args = ['--globals-only', `--database=${databaseArgument(info.name)}`]
   if (!info.superuser || !config.rolePasswords) args.push('--no-role-passwords')
   const stages = [await dumpProgramCommand(job, 'pg_dumpall', args)]

@@ -64,11 +64,11 @@ async function trySwap(
   const failure = withClient(server, {}, async (client) => {
     await client.query('set lock_timeout = 10000')
     await client.query('begin')
-    onProgress({ phase: `rename ${live}` })
+    onProgress({ phase: `wait for the sessions of ${live} to end` })
     // The rename blocks new sessions and waits a few seconds for existing sessions, which `terminateSessions` ends
     // meanwhile. Connections are not disabled beforehand, because a crash could leave them disabled.
     if (oldName) await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(oldName)}`)
-    onProgress({ phase: `rename ${staging}` })
+    onProgress({ phase: `give the restored database the name ${live}` })
     await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
     // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
     const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [

@@ -123,7 +123,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   }
   await setCustomParameters(connection, setup.remaining)
   await mkdir(load.dir, { mode: 0o700 })
-  job.onProgress({ phase: 'roles' })
+  job.onProgress({ phase: 'create the roles' })
   const fail = (error: unknown) => throwLoadFailure(job, error, setup.notes)
   const roleWarnings = await loadRoles(load).catch(fail)
   const problems = await loadDatabase(load, () => restoreSearchPath(load)).catch(fail)
@@ -252,7 +252,7 @@ async function initScratchInstance(
   const { manifest, dir, signal } = job
   const { bootstrapRole, name } = readRecordedSource(manifest).database
   const dataDir = join(dir, 'data')
-  job.onProgress({ phase: 'instance' })
+  job.onProgress({ phase: 'start a temporary server' })
   // Use the source's bootstrap superuser, so that system objects have the same owner.
   const args = ['-U', bootstrapRole, '-A', 'trust', '-N', '-E', 'UTF8', '--locale=C', '--no-instructions']
   await initScratchCluster(dir, binDir, args, signal)

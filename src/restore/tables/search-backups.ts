@@ -211,7 +211,9 @@ function describeSearch(
   [largest, second]: readonly MeasuredLoss[],
 ): string[] {
   const subject = `matching rows of ${printable(table)} ${columns ? 'changed' : 'were lost'}`
-  const ids = measured.map(({ from, rows }) => (rows > 0 ? `${from.id} (${formatRowCount(rows)})` : from.id))
+  const ids = measured.map(({ from, rows }) =>
+    rows > 0 ? `${from.id} (${formatRowCount(rows)} ${columns ? 'changed' : 'lost'})` : from.id,
+  )
   const searched = `Searched the changes after ${plural(measured.length, 'backup')}: ${ids.join(', ')}`
   const choice = largest
     ? `${largest.from.id} was chosen, because the most ${subject} after it`

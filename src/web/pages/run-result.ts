@@ -19,7 +19,8 @@ export function renderResult({ type, result, view }: RunDescription, tone: Tone,
 
   const { sentence, warnings } = summarizeResult(type as WorkflowType, result)
   const lines = [...formatWorkflowResult(type, { ...result, warnings: [] }), ...notes].filter(
-    (line) => line !== sentence && !warnings.includes(line.replace(/^warning: /, '')),
+    (line) =>
+      !sentence.toLowerCase().includes(line.toLowerCase()) && !warnings.includes(line.replace(/^warning: /, '')),
   )
   const headline = html`<p class="action"><b>${sentence.replace(/\.?$/, '.')}</b></p>`
   const warningList =

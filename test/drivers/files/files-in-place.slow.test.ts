@@ -212,7 +212,7 @@ describe('a restore in place', () => {
     const manifest = await take()
     for (let number = 0; number < 700; number += 1) await put(`f${number}`, 'changed')
     const { confirm, staged } = await restoreOver(manifest)
-    const stopping = contextFor(({ phase }) => phase === 'swap' && ++reports === 2)
+    const stopping = contextFor(({ phase }) => phase === 'move the files into place' && ++reports === 2)
     let reports = 0
     await expect(live().commit({ ...requestFor(manifest), context: stopping }, confirm, staged)).rejects.toBeDefined()
     const state = async () => new Set(await Promise.all(Array.from({ length: 700 }, (_, number) => text(`f${number}`))))
