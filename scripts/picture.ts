@@ -10,7 +10,7 @@ import { join } from 'node:path'
 import { chromium } from 'playwright-core'
 import { readStyleSheet } from '../src/web/assets.ts'
 import { SAMPLE_INSTALLATIONS } from './samples/installations.ts'
-import { serveInstallation } from './samples/serve-installation.ts'
+import { serveInstallation, useSampleClock } from './samples/serve-installation.ts'
 import { findProgram } from './toolbox/find.ts'
 
 const ROOT = join(import.meta.dirname, '..')
@@ -23,6 +23,7 @@ export const FINGERPRINT_FILE = join(ROOT, 'docs/page.sha256')
 
 /** Returns the SHA-256 of the rendered page and its style sheet. */
 export async function fingerprint(): Promise<string> {
+  const restoreClock = useSampleClock()
   const page = await serveInstallation(SAMPLE_INSTALLATIONS.typical)
   try {
     const { body } = await page.server.inject({
@@ -32,22 +33,25 @@ export async function fingerprint(): Promise<string> {
     return hash('sha256', body + readStyleSheet())
   } finally {
     await page.close()
+    restoreClock()
   }
 }
 
 async function main(): Promise<void> {
   process.env['TZ'] = 'UTC'
+  const restoreClock = useSampleClock()
   const page = await serveInstallation(SAMPLE_INSTALLATIONS.typical)
   const url = await page.server.listen({ port: 0, host: '127.0.0.1' })
   const extraHTTPHeaders = { authorization: `Bearer ${await page.token('ana', 'operator')}` }
   const browser = await chromium.launch({ executablePath: findProgram('chromium') })
   try {
-    const tab = await browser.newPage({ viewport: { width: 1200, height: 800 }, extraHTTPHeaders })
+    const tab = await browser.newPage({ viewport: { width: 1360, height: 800 }, extraHTTPHeaders })
     await tab.goto(url)
     await tab.screenshot({ path: PICTURE })
   } finally {
     await browser.close()
     await page.close()
+    restoreClock()
   }
   writeFileSync(FINGERPRINT_FILE, `${await fingerprint()}\n`)
 }

@@ -7,14 +7,24 @@ import { join } from 'node:path'
 import { chromium } from 'playwright-core'
 import { SAMPLE_INSTALLATIONS } from './samples/installations.ts'
 import { SAMPLE_PAGES } from './samples/run-pages.ts'
-import { serveInstallation } from './samples/serve-installation.ts'
+import { serveInstallation, useSampleClock } from './samples/serve-installation.ts'
 import { findProgram } from './toolbox/find.ts'
+
+/** Returns the views whose size depends on the number of sources. */
+const listSizedViews = (size: string, source: string) => ({
+  [`overview-${size}`]: '/',
+  [`source-${size}`]: `/sources/${source}`,
+  [`runs-${size}`]: '/runs',
+  [`repositories-${size}`]: '/repositories',
+  [`audit-${size}`]: '/audit',
+})
 
 /** The path of each view, by sample installation. */
 export const VIEWS: Record<keyof typeof SAMPLE_INSTALLATIONS, Record<string, string>> = {
   typical: {
     overview: '/',
     source: '/sources/orders',
+    'source-menu': '/sources/orders',
     'source-failing': '/sources/uploads?day=2026-03-08',
     groups: '/groups',
     group: '/groups/shop',
@@ -33,7 +43,8 @@ export const VIEWS: Record<keyof typeof SAMPLE_INSTALLATIONS, Record<string, str
     'group-not-ready': '/groups/payments',
     'repositories-100': '/repositories',
   },
-  small: { 'overview-small': '/', 'source-small': '/sources/shop' },
+  small: listSizedViews('small', 'shop'),
+  outage: listSizedViews('40', 'billing-de'),
   frequent: { 'overview-frequent': '/' },
   empty: { 'overview-empty': '/', 'groups-empty': '/groups', 'runs-empty': '/runs', 'audit-empty': '/audit' },
   unused: { 'overview-unused': '/', 'source-unused': '/sources/shop', 'repositories-local': '/repositories' },
@@ -43,6 +54,7 @@ export const VIEWS: Record<keyof typeof SAMPLE_INSTALLATIONS, Record<string, str
 async function main([folder, ...selected]: string[]): Promise<void> {
   if (folder === undefined) throw new Error('Usage: node scripts/screenshots.ts FOLDER [VIEW…]')
   process.env['TZ'] = 'UTC'
+  useSampleClock()
   const browser = await chromium.launch({ executablePath: findProgram('chromium') })
   try {
     for (const [installation, views] of Object.entries(VIEWS)) {
@@ -57,6 +69,7 @@ async function main([folder, ...selected]: string[]): Promise<void> {
           ([view]) => selected.length === 0 || selected.includes(view),
         )) {
           await tab.goto(path)
+          if (view === 'source-menu') await tab.getByRole('button', { name: 'More' }).first().click()
           for (const width of [390, 1440])
             for (const colorScheme of ['light', 'dark'] as const) {
               await tab.setViewportSize({ width, height: 800 })

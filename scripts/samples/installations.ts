@@ -180,6 +180,16 @@ const large: SampleInstallation = {
   groups: [{ group: 'payments', command: '', checked: { ...CHECKED, ...SLOW_STANDBY }, observed: OBSERVED }],
 }
 
+const DATABASES = NAMES.slice(0, 40)
+const outage: SampleInstallation = {
+  config: {
+    repositories: REPOSITORIES,
+    sources: Object.fromEntries(DATABASES.map((name) => [name, database('db1')])),
+  },
+  points: DATABASES.flatMap((name, at) => dailyPoints(name, 400, DAY + 15 - at / 7, 1e8 * (1 + at))),
+  runs: DATABASES.map((name, at) => sampleRun('backup', name, 9 + at / 7, 31, 'failed')),
+}
+
 const LOCAL_CONFIG = {
   repositories: { main: { type: 'folder', path: '/var/tmp' } },
   sources: { blog: database('localhost'), crm: database('localhost'), shop: database('localhost') },
@@ -219,13 +229,14 @@ const small: SampleInstallation = {
 }
 
 /**
- * `small` is three days after `init`. `typical` has three sources, one of them failing. `large` has 100. `starting` is taking its first backups. `frequent`
+ * `small` is three days after `init`. `typical` has three sources, one of them failing. `large` has 100. `outage` has 40, with backups of more than a year, and their last backups have failed. `starting` is taking its first backups. `frequent`
  * verifies one backup a day.
  */
 export const SAMPLE_INSTALLATIONS = {
   small,
   typical,
   large,
+  outage,
   frequent,
   empty: { config: {}, points: [], runs: [] },
   unused: { config: LOCAL_CONFIG, points: [], runs: [] },

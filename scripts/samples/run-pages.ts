@@ -14,6 +14,11 @@ import { keptDatabasesPage } from '../../src/web/pages/kept-databases.ts'
 import type { FormContext } from '../../src/web/pages/forms.ts'
 import { instancesPage } from '../../src/web/pages/instances.ts'
 import { restorePage } from '../../src/web/pages/restore.ts'
+import { pageHeading } from '../../src/web/pages/components.ts'
+import { renderPage } from '../../src/web/pages/layout.ts'
+import { retiredSourcePage } from '../../src/web/pages/retired-source.ts'
+import { renderHistory } from '../../src/web/pages/table-history.ts'
+import { renderTransactions } from '../../src/web/pages/table-transactions.ts'
 import { runPage } from '../../src/web/pages/run.ts'
 import type { RunDescription } from '../../src/temporal/runs/describe.ts'
 import { ago, SAMPLE_INSTALLATIONS, SAMPLE_NOW } from './installations.ts'
@@ -160,6 +165,25 @@ const RESTORE_FORM = {
   tables: { tables: TABLES, isCompared: true, canPropose: true, canSelectRows: true, canRevert: true },
 }
 
+function renderTableHistory(context: FormContext): string {
+  const subject = { source: 'orders', table: 'public.invoices' }
+  const states = points
+    .slice(0, 20)
+    .map(({ id, kind, createdAt }, day) => ({ id, kind, createdAt, rows: day ? 18_204 - day * 40 : 9120, changes: [] }))
+  const [to, from] = states
+  const drop = from && { table: subject.table, from, to, before: from.rows, after: 9120 }
+  const candidates = [{ xid: 88_213, lsn: '0/2', time: ago(70), table: subject.table, deleted: 9084, updated: 0 }]
+  const range = { from: ago(24 * 60), to: ago(1), bytes: 3e8, isComplete: false, limits: [], minutes: [] }
+  const wal = { ...range, candidates, totals: { deleted: 9090, updated: 310 }, proposed: 88_213 }
+  const title = `History of ${subject.table}`
+  const main = [
+    pageHeading(title, { parent: ['orders', '/sources/orders'] }),
+    renderTransactions({ ...subject, canSearchFurther: true }, wal, context),
+    renderHistory({ ...subject, states: states.toReversed(), drop, wal }),
+  ]
+  return renderPage({ title, section: 'sources', at: ago(0), person: context.person, hasPlots: true }, main.join(''))
+}
+
 /** The function that renders each view, by name. */
 export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
   'run-running': (context) =>
@@ -261,6 +285,14 @@ export const SAMPLE_PAGES: Record<string, (context: FormContext) => string> = {
     diagnosticsPage(
       { channels: { oncall: { type: 'pagerduty' } }, checks: DOCTOR_CHECKS, delivery: { channel: 'oncall' } },
       person,
+    ),
+  'table-history': renderTableHistory,
+  retired: (context) =>
+    retiredSourcePage(
+      { source: 'orders', isDump: true, repositories: ['main'] },
+      points.slice(0, 5).map((point) => ({ ...point, repositories: ['main'] })),
+      { page: 1 },
+      atSampleTime(context),
     ),
   'instances-empty': (context) => instancesPage({ instances: [], problems: [] }, context),
 }

@@ -2,6 +2,7 @@
  * Serves the web UI for a sample installation. Stand-ins replace Temporal and the repositories, so that screenshots are
  * reproducible.
  */
+import { mock } from 'node:test'
 import { ApplicationFailure, type Client, WorkflowFailedError } from '@temporalio/client'
 import { stringify } from 'yaml'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
@@ -18,6 +19,12 @@ import { openSamplePage, type SamplePage } from '../sample-page.ts'
 import { SAMPLE_FAILOVER_RECORD } from './audit-records.ts'
 import { ago, SAMPLE_NOW, type SampleInstallation } from './installations.ts'
 import { SAMPLE_PAGES } from './run-pages.ts'
+
+/** Stops the clock of this process at the time of the samples, and returns a function that restores it. */
+export function useSampleClock(): () => void {
+  mock.timers.enable({ apis: ['Date'], now: SAMPLE_NOW })
+  return () => mock.timers.reset()
+}
 
 /** Creates the server without starting it. It also serves each of {@link SAMPLE_PAGES} at `/samples/NAME`. */
 export async function serveInstallation(installation: SampleInstallation): Promise<SamplePage> {

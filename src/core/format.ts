@@ -100,11 +100,23 @@ export const formatBytes = (count: number): string => {
   return `${(count / 1000 ** power).toFixed(power === 0 ? 0 : 1)} ${units[power]}`
 }
 
-/** Formats an ISO 8601 time or epoch milliseconds like `22 Dec, 23:41 CET`, in the time zone of this process. */
+/** A time that is further from now needs its year, for the reader and for `parseTime`. */
+const DAYS_WITHOUT_YEAR = { past: 183, future: 59 }
+
+/**
+ * Formats an ISO 8601 time or epoch milliseconds like `22 Dec, 23:41 CET`, in the time zone of this process. A distant
+ * time also gets its year.
+ *
+ * @param precision - Use `seconds` for the time of data. Users paste it as the target of a restore, where a whole minute
+ *   would select the previous backup.
+ */
 export function formatLocalTime(at: string | number, precision: 'minutes' | 'seconds' = 'minutes'): string {
+  const daysAhead = (new Date(at).getTime() - Date.now()) / 86_400_000
+  const isDistant = daysAhead < -DAYS_WITHOUT_YEAR.past || daysAhead > DAYS_WITHOUT_YEAR.future
   const options = {
     day: 'numeric',
     month: 'short',
+    year: isDistant ? 'numeric' : undefined,
     hour: '2-digit',
     minute: '2-digit',
     hourCycle: 'h23',

@@ -127,7 +127,7 @@ export function downloadPage(
   const { source, id, createdAt, sizeBytes, omissions = [] } = manifest
   const title = `Download ${id}`
   const figures = figureList([
-    ['Taken', renderTime(createdAt)],
+    ['Taken', renderTime(createdAt, 'seconds')],
     ['Size of the data', formatBytes(sizeBytes)],
     ['Repository', html`${repository}`],
   ])

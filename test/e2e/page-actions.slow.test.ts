@@ -183,7 +183,7 @@ describe('a kept database', () => {
 
   it('is dropped from the page by an owner who is not a superuser, after a confirmation that names it', async () => {
     await tab.goto('/sources/shop')
-    await tab.getByRole('link', { name: 'Databases that restores in place have kept' }).click()
+    await tab.getByRole('link', { name: 'Old databases, kept after a restore' }).click()
     await click('Drop…')
     await tab.getByText(`Drop the database ${database}`).waitFor()
     await click('Yes, drop it')

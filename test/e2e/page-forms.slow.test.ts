@@ -115,10 +115,10 @@ describe('with a real source', () => {
     await tab.goto('/sources/shop')
     await open('More')
     await submit('Verify')
-    await see(/has passed (\d+) of \1 checks/)
+    await see(/ (\d+) of \1 checks passed/)
     await tab.goto('/sources/shop')
     await submit('Back up now', tab.locator('.page-heading'))
-    await see(/The recovery point .* is stored/)
+    await see(/^Recovery point .* stored in /)
   })
 
   it.each(['/sources/shop', '/'])('runs a drill from %s', async (path) => {
@@ -184,7 +184,7 @@ describe('with a real source', () => {
     await choose(/^To a server/)
     await tab.getByLabel('Database', { exact: true }).fill('true')
     await submit('Restore')
-    await see('was restored to true on staging.')
+    await see(/^Restored .* to true on staging\.$/)
     expect(await count('orders', 'true')).toBe(100)
   })
 
@@ -276,7 +276,7 @@ describe('with a real source', () => {
     await tab.getByLabel('Secret reference').fill('${file:shop}')
     await submit('Try again with this login')
     await submit('Yes, replace it')
-    await see('was restored in place.')
+    await see(/^Restored .* in place\.$/)
     expect(await count('orders')).toBe(100)
 
     const kept = `pg_database where datname ~ 'pre_restore'`
@@ -336,8 +336,9 @@ describe('with a real source', () => {
     )
     await page.goto('/sources/shop')
     await page.getByText('Retired', { exact: true }).waitFor()
+    await page.getByRole('button', { name: 'More' }).first().click()
     await submitForm(page, 'Verify')
-    await page.getByText(/has passed (\d+) of \1 checks/).waitFor()
+    await page.getByText(/ (\d+) of \1 checks passed/).waitFor()
     await page.close()
   })
 
@@ -365,7 +366,7 @@ it('verifies the first backup of a source, and promotes its warm standby', async
 
   await tab.goto('/sources/shop')
   await submit('Verify now')
-  await see(/has passed (\d+) of \1 checks/)
+  await see(/ (\d+) of \1 checks passed/)
   await tab.goto('/sources/shop')
   await submit('Promote the standby…')
   await submit('Yes, promote it')
@@ -421,7 +422,7 @@ describe('with fake activities', () => {
       await choose(choice)
       for (const name of tables) await tab.getByRole('checkbox', { name }).check()
       await submit('Restore to this time')
-      await see(/^Point-in-time recovery .*to 10 Mar, 09:00:30 \S+ has succeeded/)
+      await see(/^Point-in-time recovery .*to 10 Mar 2026, 09:00:30 \S+ has succeeded/)
       for (const name of tables) await see(`of table ${name} of orders`)
     })
   })
@@ -438,7 +439,7 @@ describe('with fake activities', () => {
       await tab.goto(`/runs/${encodeURIComponent((await startRun(stage.client, 'restore', input)).workflowId)}`)
       await submit('Ask again')
       await submit('Yes, replace it')
-      await see('was restored in place.')
+      await see(/^Restored .* in place\.$/)
     })
   })
 

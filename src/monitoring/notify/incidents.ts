@@ -221,7 +221,7 @@ function describeSourceImpact({ verified, points, shrink }: SourceOverview): str
   if (shrink)
     return `Backups since ${shrink.id} may lack the lost data. If the loss was an accident, restore ${shrink.heldId}.`
   if (verified)
-    return `The newest verified recovery point is from ${formatLocalTime(verified.at)}. If the source failed now, later changes could be lost.`
+    return `The newest verified recovery point is from ${formatLocalTime(verified.at, 'seconds')}. If the source failed now, later changes could be lost.`
   return points === 0
     ? 'If the source failed now, no data could be restored.'
     : 'No restore of this source is verified.'

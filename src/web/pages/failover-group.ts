@@ -69,12 +69,13 @@ function groupFigures(group: GroupOverview): string {
   const switchLink =
     lastSwitch &&
     html`<a href="${runPagePath(lastSwitch.workflowId)}">${runName({ type: lastSwitch.type })}, ${formatLocalTime(lastSwitch.startedAt)}</a>`
+  const approvers: [string, string][] = lastSwitch ? [['Approved by', html`${approvals}`]] : []
   return figureList([
     ['Primary', html`${primary}`],
     ['Standby', html`${standby}${isChecked && standby === checked?.standby ? `, ${checked.lag}` : ''}`],
     ['Checked', html`${checked ? formatLocalTime(checked.at) : 'never'}`],
     ['Last switch', switchLink ?? 'none known'],
-    ['Approved by', lastSwitch ? html`${approvals}` : '–'],
+    ...approvers,
   ])
 }
 

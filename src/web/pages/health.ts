@@ -21,7 +21,7 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   const restore = restoreSeconds === undefined ? 'unknown' : formatDuration(restoreSeconds)
   const unscheduled = source.reasons.some(({ code }) => code === 'temporalUnreachable') ? 'unknown' : 'not scheduled'
   const unverified: [string, string][] =
-    newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt)]] : []
+    newestAt && newest !== verified?.id ? [['Newest backup', renderTime(newestAt, 'seconds')]] : []
   const standby: [string, string][] = source.warmStandby
     ? [[`Warm standby on ${source.warmStandby.server}`, html`${formatStandbyStatus(source.warmStandby, now)}`]]
     : []
@@ -29,8 +29,8 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
   const [loss, lossNote] = describeLoss(source)
   return [
     ...unverified,
-    ['Verified up to', verified ? renderTime(verified.at) : 'nothing verified'],
-    ['Can go back to', earliest ? renderTime(earliest) + renderYear(earliest, now) : '–'],
+    ['Verified up to', verified ? renderTime(verified.at, 'seconds') : 'nothing verified'],
+    ['Can go back to', earliest ? renderTime(earliest, 'seconds') : '–'],
     ['Would lose at most', renderWithObjective(loss, rpoSeconds, missesRpo(source)) + lossNote],
     ['Restore takes', renderWithObjective(restore, rtoSeconds, missesRto(source))],
     ...standby,
@@ -38,11 +38,6 @@ export function listSourceFigures(source: SourceOverview, now: number): [term: s
     ['Next backup', next === undefined ? unscheduled : `in ${formatTimeSpan(now, next)}`],
   ]
 }
-
-/** Half a year. Times are shown without their year, which an older one needs. */
-const YEAR_NEEDED_MS = 183 * 86_400_000
-const renderYear = (time: string, now: number): string =>
-  now - Date.parse(time) > YEAR_NEEDED_MS ? ` <small class="quiet">in ${new Date(time).getFullYear()}</small>` : ''
 
 /** Returns the loss of a default restore, and the HTML of a remark if no verified backup achieves that. */
 function describeLoss({

@@ -161,11 +161,21 @@ function renderSources(
 ): string {
   if (overview.sources.length === 0) return ''
   const isFiltered = (filter.q ?? filter.health) !== undefined
-  const problems = explained.map((source) => renderProblems(source, newSources, context))
+
+  // If a server with many databases fails, the same message would fill the screen.
+  const isWidespread = sources.filter(hasOwnProblem).length > explained.length
+  const groups = Map.groupBy(explained, ({ source, reasons }) =>
+    isWidespread && !newSources.get(source)
+      ? JSON.stringify(reasons.map(({ text, detail }) => [text, detail]))
+      : source,
+  )
+  const problems = [...groups.values()].map(([first, ...others]) =>
+    first ? renderProblems(first, others, newSources, context) : '',
+  )
   const rows = sources.map((source) => renderRow(source, newSources, Date.parse(overview.at)))
   const table = renderTable('Sources', ['Source', 'State', ...FIGURES, 'Last 90 days'], rows)
   const legend = html`<div class="legend quiet"><span>As of !${renderTime(overview.at, 'seconds')}. Restore times are from the last test restore.</span>
-<span>Last 90 days:</span>!${dayLegend()}</div>`
+<span class="legend days">Last 90 days: !${dayLegend()}</span></div>`
   return html`!${problems}!${isFiltered || overview.sources.length > MAX_EXPLAINED ? renderFilter(overview.sources, filter, isFiltered) : ''}
 !${rows.length === 0 ? panel(undefined, emptyState('No source matches the filter')) : html`<section class="panel sources">!${table}</section>`}
 !${sources.some(({ source }) => !newSources.has(source)) ? legend : ''}`
@@ -188,9 +198,10 @@ function renderFilter(sources: readonly SourceOverview[], filter: SourceFilter, 
   )
 }
 
-/** Renders the problems that concern only this source, or the progress of its first backup. */
+/** Renders the problems of a source, or the progress of its first backup. `others` have the same problems. */
 function renderProblems(
   { source, health, reasons }: SourceOverview,
+  others: readonly SourceOverview[],
   newSources: NewSources,
   context: FormContext,
 ): string {
@@ -202,11 +213,13 @@ function renderProblems(
     return notice('info', undefined, body)
   }
   const own = reasons.filter(({ isAboutSource }) => isAboutSource)
-  return notice(
-    newSources.has(source) ? 'neutral' : getHealthTone(health),
-    undefined,
-    renderReasons(own, context, name),
-  )
+  const links = formatList(others.map((other) => sourceLink(other.source)))
+  return notice(newSources.has(source) ? 'neutral' : getHealthTone(health), undefined, [
+    ...renderReasons(own, context, name),
+    others.length > 0
+      ? html`<p class="quiet">The same applies to !${links}. The table has more sources with problems.</p>`
+      : '',
+  ])
 }
 
 function renderRow(source: SourceOverview, newSources: NewSources, now: number): string[] {

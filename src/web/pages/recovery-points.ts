@@ -91,7 +91,7 @@ const COLUMNS: Column[] = [
   {
     heading: 'Recovery point',
     render: ({ id, createdAt, held }) =>
-      html`<b>!${renderTime(createdAt)}</b> !${held ? badge('info', 'On hold') : ''}<small class="quiet">${id}</small>`,
+      html`<b>!${renderTime(createdAt, 'seconds')}</b> !${held ? badge('info', 'On hold') : ''}<small class="quiet">${id}</small>`,
   },
   { heading: 'Kind', render: renderKind },
   {

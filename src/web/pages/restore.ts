@@ -171,7 +171,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
   const rows = points
     .slice(0, MAX_POINTS_LISTED)
     .map((other) => [
-      link(other.id, renderTime(other.createdAt)),
+      link(other.id, renderTime(other.createdAt, 'seconds')),
       renderKind(other),
       verificationBadge(other),
       formatBytes(other.sizeBytes),
@@ -187,7 +187,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
   const figures = figureList([
     [
       'Taken',
-      html`!${renderTime(point.createdAt)} <span class="quiet">${formatTimeSpan(point.createdAt, now)} ago</span>`,
+      html`!${renderTime(point.createdAt, 'seconds')} <span class="quiet">${formatTimeSpan(point.createdAt, now)} ago</span>`,
     ],
     ['Kind', renderKind(point)],
     ['Verification', verificationBadge(point)],
@@ -197,7 +197,7 @@ function renderPointChoice(data: RestorePageData, now: number): string {
   const verified = findVerifiedAlternative(point.id, points)
   const verifiedNote =
     verified &&
-    html`<p>This recovery point is not verified yet. The newest verified one is from !${link(verified.id, renderTime(verified.createdAt))}, and lacks the writes since then.</p>`
+    html`<p>This recovery point is not verified yet. The newest verified one is from !${link(verified.id, renderTime(verified.createdAt, 'seconds'))}, and lacks the writes since then.</p>`
   const details = [
     figures,
     ...listChoiceWarnings(selected).map((warning) => notice('warn', undefined, html`<p>${formatWarning(warning)}</p>`)),

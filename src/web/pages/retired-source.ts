@@ -9,6 +9,7 @@ import { canDownload } from '../download.ts'
 import { hasRole, roleToStart } from '../roles.ts'
 import {
   actionBar,
+  actionMenu,
   badge,
   commandSnippet,
   linkButton,
@@ -43,16 +44,18 @@ export function retiredSourcePage(
   const path = sourcePagePath(source)
   const canRestore = isDump && hasRole(context.person, roleToStart('restore'))
   const renderRow = (point: LocatedPoint) => [
-    html`<b>!${renderTime(point.createdAt)}</b> <small class="quiet">${point.id}</small>`,
+    html`<b>!${renderTime(point.createdAt, 'seconds')}</b> <small class="quiet">${point.id}</small>`,
     renderKind(point),
     formatBytes(point.sizeBytes),
     verificationBadge(point),
     actionBar([
       canRestore ? linkButton('Restore', withQuery(`${path}/restore`, { point: point.id })) : '',
-      isDump ? startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: point.id }) : '',
-      canDownload(context.person, point)
-        ? linkButton('Download', `${path}/points/${encodeURIComponent(point.id)}/download`)
-        : '',
+      actionMenu(`more-${point.id}`, [
+        isDump ? startForm(context, 'verifyRestore', 'Verify', { source, recoveryPoint: point.id }) : '',
+        canDownload(context.person, point)
+          ? linkButton('Download', `${path}/points/${encodeURIComponent(point.id)}/download`)
+          : '',
+      ]),
     ]),
   ]
 

@@ -16,7 +16,7 @@ export function siteLossPanel(sources: readonly SourceOverview[]): string {
   const columns = sources[0]?.withoutSite?.map(({ site }) => `Without ${site}`)
   // On a phone, a cell whose direct child is a badge would lose its heading.
   const renderCell = ({ state, detail, upTo }: SiteLoss) =>
-    html`<span>!${badge(...STATE_BADGES[state])}</span> <small class="quiet">!${upTo ? `up to ${renderTime(upTo)}` : html`${detail}`}</small>`
+    html`<span>!${badge(...STATE_BADGES[state])}</span> <small class="quiet">!${upTo ? `up to ${renderTime(upTo, 'seconds')}` : html`${detail}`}</small>`
   const rows = sources.map(({ source, withoutSite = [] }) => [sourceLink(source), ...withoutSite.map(renderCell)])
   return columns ? panel('If a site is lost', renderTable('If a site is lost', ['Source', ...columns], rows)) : ''
 }

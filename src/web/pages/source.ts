@@ -151,7 +151,7 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
     description: html`${describeDriver(driver)}${problem ? '' : `, ${plural(points.length, 'recovery point')}`}`,
     actions: renderActions(source, context),
   })
-  const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Databases that restores in place have kept</a></p>`
+  const keptDatabases = html`<p class="quiet"><a href="${sourcePagePath(name)}/kept-databases">Old databases, kept after a restore</a></p>`
   const hasWal = settings !== undefined && getTraits(settings).walSource !== undefined
   const hasTables = points.some(({ counts }) => counts?.['rows'] !== undefined)
   const unreadable =

@@ -62,13 +62,13 @@ export function tableChangesPanel(
   const rows = marks.map((mark) => [
     html`<a href="${tableHistoryUrl(source, mark.table)}"><b>${mark.table}</b></a>`,
     html`<a href="${repairUrl(source, mark, hasWal)}">!${badge('warn', describeMark(mark))}</a>`,
-    renderTime(mark.at),
+    renderTime(mark.at, 'seconds'),
     'isHeld' in mark && !mark.isHeld ? 'Not held' : 'Held',
     actionBar(repairButton(source, mark, hasWal)),
   ])
   const body =
     rows.length === 0
-      ? html`<p class="quiet">The backups!${newestAt && html` up to !${renderTime(newestAt)}`} show no lost rows or unusual updates. Later changes are not checked yet.</p>`
+      ? html`<p class="quiet">The backups!${newestAt && html` up to !${renderTime(newestAt, 'seconds')}`} show no lost rows or unusual updates. Later changes are not checked yet.</p>`
       : renderTable('Changed tables', ['Table', 'Change', 'First seen', 'Earlier backup', 'Actions'], rows)
   return panel('Changes in tables', body, linkButton('History of all tables', tableHistoryUrl(source)))
 }

@@ -11,7 +11,7 @@ import { searchTableBriefly } from '../search-table.ts'
 import type { FormContext } from './forms.ts'
 import { renderTransactions } from './table-transactions.ts'
 import type { WebContext } from '../api.ts'
-import { emptyState, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
+import { actionBar, emptyState, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { renderPlot } from './recovery-points.ts'
 import { buildTableChoices, renderMarkBadges } from './restore-tables.ts'
@@ -70,18 +70,19 @@ export function addTableHistoryPage(server: FastifyInstance, context: WebContext
 const MAX_LISTED_CHANGES = 100
 const NEWEST_STATES_LISTED = 10
 
-function renderHistory({
+/** Renders the rows of a table over its recovery points, with a button for the repair of each loss. */
+export function renderHistory({
   source,
   table,
   states,
   drop,
   wal,
   unusualChanges = [],
-}: Awaited<ReturnType<typeof readTableReport>>): string {
+}: Omit<Awaited<ReturnType<typeof readTableReport>>, 'problems'>): string {
   const loss =
     drop &&
     notice('warn', undefined, [
-      html`<p>After the backup of !${renderTime(drop.from.createdAt)}, ${describeTableDrop(drop)}.</p>`,
+      html`<p>After the backup of !${renderTime(drop.from.createdAt, 'seconds')}, ${describeTableDrop(drop)}.</p>`,
       linkButton(
         'Restore it from that backup',
         restoreFormUrl(source, { point: drop.from.id, table }),
@@ -92,7 +93,7 @@ function renderHistory({
     .filter(({ kind, heldId }) => kind === 'updated' || heldId !== drop?.from.id)
     .map((change) =>
       notice('warn', undefined, [
-        html`<p>After the backup of !${renderTime(change.since)}, ${describeTableChange(change)}.</p>`,
+        html`<p>After the backup of !${renderTime(change.since, 'seconds')}, ${describeTableChange(change)}.</p>`,
         repairButton(source, change, wal !== undefined),
       ]),
     )
@@ -106,7 +107,7 @@ function renderHistory({
     const { id, createdAt, rows } = state
     const isOld = index < states.length - NEWEST_STATES_LISTED
     if (index > 0 && isOld && remarks[index]?.length === 0 && remarks[index + 1]?.length === 0) return []
-    const taken = html`<b>!${renderTime(createdAt)}</b><small class="quiet">${id}</small>`
+    const taken = html`<b>!${renderTime(createdAt, 'seconds')}</b><small class="quiet">${id}</small>`
     const restore = rows === undefined ? '' : linkButton('Restore', restoreFormUrl(source, { point: id, table }))
     return [
       [
@@ -114,7 +115,7 @@ function renderHistory({
         rows === undefined ? 'Missing' : formatRowCount(rows),
         ...formatActivity(state),
         html`${remarks[index]?.join('; ')}`,
-        restore,
+        actionBar(restore),
       ],
     ]
   })

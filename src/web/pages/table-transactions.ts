@@ -8,7 +8,7 @@ import {
   type UndoCandidate,
 } from '../../contract/undo.ts'
 import { capitalize, formatLocalTime, formatRowCount } from '../../core/format.ts'
-import { badge, panel, renderTable } from './components.ts'
+import { actionBar, badge, panel, renderTable } from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
 import { tableHistoryUrl } from './table-changes.ts'
 
@@ -32,10 +32,10 @@ export function renderTransactions(
     const input = { source, tables: JSON.stringify([table]), undo: String(xid) }
     return [
       html`<b>${formatLocalTime(time, 'seconds')}</b><small class="quiet">Transaction ${xid}</small>`,
-      html`${capitalize(describeChange(candidate))}${label && ` (${label})`} !${isProposed ? badge('warn', 'Stands out') : ''}`,
+      html`<span>${capitalize(describeChange(candidate))}${label && ` (${label})`}</span> !${isProposed ? badge('warn', 'Stands out') : ''}`,
       label === 'maintenance'
         ? ''
-        : startForm(context, 'restore', 'Preview the undo', input, '', isProposed ? 'primary' : 'second'),
+        : actionBar(startForm(context, 'restore', 'Preview the undo', input, '', isProposed ? 'primary' : 'second')),
     ]
   }
   const minutes = found.minutes.map(({ minute, rows, transactions }) => [

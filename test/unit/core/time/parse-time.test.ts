@@ -56,6 +56,15 @@ test("accepts Holdfast's local times in every zone, in winter and in summer", ()
   }
 })
 
+test("Holdfast's local time of a backup of any age, or of a distant drill, is parsed as the same moment", () => {
+  const now = Math.floor(Date.now() / 1000) * 1000
+  for (let days = -800; days <= 400; days += 1) {
+    const at = now + days * 86_400_000
+    const text = formatLocalTime(at, 'seconds')
+    expect(Date.parse(parseTime(text, now).time ?? ''), text).toBe(at)
+  }
+})
+
 test('a workflow input accepts the same times', () => {
   const { schema } = WORKFLOWS.pointInTimeRecovery
   const { target } = schema.parse({ source: 'shop', target: { time: '2027-01-03 06:27:53.123456+01' } })

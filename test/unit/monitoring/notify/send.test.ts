@@ -67,7 +67,7 @@ describe('e-mail', () => {
     expect(headerOf(second, 'References')).toBe(headerOf(first, 'Message-ID'))
     expect(headerOf(second, 'Subject')).toBe(`Re: ${headerOf(first, 'Subject')}`)
     expect(headerOf(second, 'Message-ID')).not.toBe(headerOf(first, 'Message-ID'))
-    expect(second).toContain('lasted 2 h 30 min')
+    expect(second.replaceAll('=\r\n', '')).toContain('lasted 2 h 30 min')
   })
 
   it('prevents header injection through line breaks in the title', async () => {

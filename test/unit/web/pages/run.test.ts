@@ -116,7 +116,7 @@ it('shows a result as one sentence, then the warnings, with the rest folded', ()
     endedAt: AT,
     result: { id: 'p1', target: 'in-place', safetyBackup: 'p2', warnings },
   })
-  expect(page).toMatch(/p1 was restored in place\..*notice warn.*the owner differs.*<details>.*safety backup p2/s)
+  expect(page).toMatch(/Restored p1 in place\..*notice warn.*the owner differs.*<details>.*safety backup p2/s)
   expect(page.match(/the owner differs/g)).toHaveLength(1)
 })
 
@@ -132,11 +132,11 @@ it.each([
   ['restore', {}, /^Restore of shop to a new instance is/],
   ['restore', { server: 'staging' }, /^Restore of shop to server staging is/],
   ['restore', { tables: ['a', 'b'] }, /^Restore of 2 tables of shop is/],
-  ['restore', { inPlace: true, target: { time: AT } }, /^In-place restore of shop to 1\d Mar, [\d:]+ \S+ is/],
+  ['restore', { inPlace: true, target: { time: AT } }, /^In-place restore of shop to 1\d Mar 2026, [\d:]+ \S+ is/],
   [
     'pointInTimeRecovery',
     { target: { time: AT }, tables: [] },
-    /^Point-in-time recovery of shop to 1\d Mar, [\d:]+ \S+ is/,
+    /^Point-in-time recovery of shop to 1\d Mar 2026, [\d:]+ \S+ is/,
   ],
 ])('names the kind of a %s with the input %j in its title', (type, more, title) => {
   expect(/<h1>(.*)<\/h1>/.exec(render({ type, input: { source: 'shop', ...more } }))?.[1]).toMatch(title)

@@ -11,7 +11,7 @@ import { parseCalendar } from '../../../../src/core/time/schedule-calendar.ts'
 import { describeCalendar } from '../../../../src/web/pages/policies.ts'
 import { AT, well } from '../../../support/notifications.ts'
 
-const { small, typical, large, empty, unused, starting } = SAMPLE_INSTALLATIONS
+const { small, typical, large, outage, empty, unused, starting } = SAMPLE_INSTALLATIONS
 
 async function open(installation: SampleInstallation, role: Role = 'admin') {
   const page = await serveInstallation(installation)
@@ -32,6 +32,18 @@ describe('the start page', () => {
     expect(findAll(body, /"reason"><div><b><a href="(\/sources)/g)).toHaveLength(3)
     expect(body).toContain('the connection was refused')
     expect(body).toContain('rows of public.invoices: expected 18204, found 18190')
+  })
+
+  it('explains a problem once if it affects many sources', async () => {
+    const body = await (await open(outage))('/')
+    expect(listSources(body)).toHaveLength(40)
+    expect(findAll(body, /(the connection was refused)/g)).toHaveLength(1)
+    expect(body).toMatch(/The same applies to <a href="\/sources\/accounts-au"/)
+  })
+
+  it('shows the time of a backup with its seconds, and that of an old one with its year', async () => {
+    const body = await (await open(outage))('/')
+    expect(body).toMatch(/"Can go back to"><time [^>]*>\d Feb 2025, \d\d:\d\d:\d\d /)
   })
 
   it("lists the user's data first, in a user's words, and hides what is not configured", async () => {
