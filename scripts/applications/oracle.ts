@@ -81,7 +81,7 @@ const PRIVILEGED_SQL = `recursive privileged(classid, objid, name) as (
     select tableoid, oid, extname from pg_extension
       where exists (select from pg_available_extension_versions v where v.name = extname and v.version = extversion and superuser and not trusted)
     union select p.tableoid, p.oid, proname from pg_proc p join pg_language l on l.oid = prolang
-      where p.oid >= 16384 and prokind <> 'a' and (proleakproof or not lanpltrusted)
+      where p.oid >= 16384 and prokind <> 'a' and (proleakproof or not lanpltrusted or protrftypes is not null)
     union select p.tableoid, p.oid, proname from pg_proc p join pg_aggregate on aggfnoid = p.oid where p.oid >= 16384 and aggtranstype = 'internal'::regtype
     union select tableoid, oid, typname from pg_type where oid >= 16384 and typtype = 'b' and typcategory <> 'A'
     union select tableoid, oid, format_type(castsource, null)::name from pg_cast where oid >= 16384 and castmethod = 'b'

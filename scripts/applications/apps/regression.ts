@@ -67,6 +67,8 @@ export const regression: Application = {
     }
     // Since version 16, PostgreSQL rejects a generated column in a child table if the parent's column is not generated.
     await cluster.query('drop table gtest_normal_child, gtest_normal_child2', DATABASE)
+    // PostgreSQL 18.6 cannot build this index, because it lacks the fix of bug #19597.
+    await cluster.query('drop index spgist_quad_fp_idx', DATABASE)
     const [row] = await cluster.query('select count(*)::int as rows from tenk1', DATABASE)
     assert.equal(row?.['rows'], 10_000, 'the regression tests have not loaded their data')
   },
