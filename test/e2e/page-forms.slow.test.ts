@@ -111,7 +111,7 @@ describe('with a real source', () => {
 
   it('backs up and verifies', async () => {
     await submit('Back up now')
-    await see('has passed its verification')
+    await see(/ stored in .*Verification \(\w+\): passed/)
     await tab.goto('/sources/shop')
     await open('More')
     await submit('Verify')
@@ -370,7 +370,7 @@ it('verifies the first backup of a source, and promotes its warm standby', async
   await tab.goto('/sources/shop')
   await submit('Promote the standby…')
   await submit('Yes, promote it')
-  await see('shop on dr is open')
+  await see(/^Promoted .*shop.*, with the data of /)
   expect(await lab.compare('shop')).toEqual([])
 })
 

@@ -34,7 +34,7 @@ describe('the web UI', () => {
     await op.getByText('No backup was ever taken.').waitFor()
     await op.getByRole('button', { name: 'Back up now' }).click()
     await ended()
-    await op.getByText(/has passed its verification/).waitFor()
+    await op.getByText(/ stored in .*Verification \(full\): passed/).waitFor()
     await op.getByRole('heading', { name: 'Backup of shop has succeeded' }).waitFor()
     await op.goto('/')
     await op.getByRole('heading', { name: 'The source can be recovered.' }).waitFor()
