@@ -19,6 +19,7 @@ import { run } from '../../src/util/process/run.ts'
 import { withFolderLock } from '../../src/util/process/state-lock.ts'
 import { resolveSecret } from '../../src/util/settings/secrets.ts'
 import { buildRetiredSettings } from '../../src/config/discovery/retired-sources.ts'
+import { describeRun } from '../../src/temporal/runs/describe.ts'
 import { hasOtherDataWorker } from '../../src/temporal/task-queues.ts'
 import { getActivityHost } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
@@ -74,13 +75,41 @@ export function createInstanceActivities(services: Services) {
         if (record?.expiresAt === undefined || !(await isIdle(record)) || (await keepIfChanged(record))) return
         await (await services.repositoryDriver(source, record.host)).destroy({ dir })
       })
-      return !(await pathExists(dir))
+      if (await pathExists(dir)) return false
+      await cancelWaitingCopyBacks(services, { source, instance })
+      return true
     },
   }
 }
 
 /** The activities that list and keep restored instances. */
 export type InstanceActivities = ReturnType<typeof createInstanceActivities>
+
+const CANCEL_TIMEOUT_MS = 10_000
+
+/**
+ * Cancels the copy-backs that wait for a confirmation, but can no longer succeed because their instance was removed. Each
+ * would otherwise be an open incident until it expires. A failure is only logged.
+ */
+export async function cancelWaitingCopyBacks(
+  { client }: Services,
+  { source, instance }: { source: string; instance: string },
+): Promise<void> {
+  const cancel = async () => {
+    const query = "WorkflowType = 'copyBack' AND ExecutionStatus = 'Running'"
+    for await (const { workflowId, typedSearchAttributes } of client.workflow.list({ query })) {
+      if (typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome) !== 'awaiting-operator') continue
+      const { input, view } = await describeRun(client, workflowId)
+      if (view?.decision && input?.['source'] === source && input['instance'] === instance)
+        await client.workflow.getHandle(workflowId).cancel()
+    }
+  }
+  try {
+    await client.withDeadline(Date.now() + CANCEL_TIMEOUT_MS, cancel)
+  } catch (error) {
+    log.warn({ source, instance, error: messageOf(error) }, 'cannot cancel the copy-backs of a removed instance')
+  }
+}
 
 /** Throws NOT_READY if the server of the instance in `dir` is gone. Waits for a removal that has already begun. */
 export function requireNotStopped(dir: string): Promise<void> {

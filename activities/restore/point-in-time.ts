@@ -19,6 +19,7 @@ import {
 import { findWalStream, readStreamHealth } from '../../src/temporal/wal-streams.ts'
 import { withRepositoryTimeout } from '../../src/config/select-readable-replica.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
+import { cancelWaitingCopyBacks } from './instances.ts'
 
 interface InstanceRef {
   source: string
@@ -95,6 +96,7 @@ export function createPitrActivities(services: Services) {
     discardInstance: withContext(async (instance: InstanceRef, { host }) => {
       const driver = await services.repositoryDriver(instance.source, host)
       for (const dir of await listDirs(instance)) await driver.destroy({ dir })
+      await cancelWaitingCopyBacks(services, instance)
     }),
   }
 }

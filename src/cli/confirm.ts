@@ -32,7 +32,12 @@ export async function askForConfirmation(
   ]
   if (!context.output.live || !process.stdin.isTTY) {
     const confirm = formatConfirmCommand(workflowId, preview)
-    const lines = [...text, '', `Nothing was changed yet. To confirm: ${confirm}`]
+    const lines = [
+      ...text,
+      `  To cancel: holdfast run cancel ${quoteShellArg(workflowId)}`,
+      '',
+      `Nothing was changed yet. To confirm: ${confirm}`,
+    ]
     throw new EarlyExit(EXIT.unconfirmed, { workflowId, outcome: 'unconfirmed', ...decision, confirm }, lines)
   }
   context.output.note(['', ...text, ''].join('\n'))

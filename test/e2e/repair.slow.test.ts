@@ -93,11 +93,18 @@ it('brings deleted rows back with two commands, three backups later, and ends wi
     stdout: expect.stringContaining(`${good} was chosen, because public.orders shrank`),
   })
   const [, command = ''] = /to copy back: holdfast (.*)/.exec(restored.stdout) ?? []
+  const waiting = await cli(...command.split(' '))
+  expect(waiting.code).toBe(9)
   const copied = await cli(...command.split(' '), '--yes')
   expect(copied).toMatchObject({ code: 0, stdout: expect.stringMatching(/backed up in \w+_post_restore/) })
   expect(await countOrders()).toBe(1000)
   expect(copied.stdout).toContain('removed the restored instance')
   expect(await answer(withConfig(['instance', 'list']))).toMatchObject({ instances: [] })
+
+  // The request that was not confirmed has lost its instance.
+  const [, run = ''] = /To cancel: holdfast run cancel (\S+)/.exec(waiting.stdout) ?? []
+  const readRun = () => answer(withConfig(['run', 'show', run]))
+  await expect.poll(readRun, { timeout: 60_000 }).toMatchObject({ status: 'CANCELLED' })
 
   expect((await cli('status')).stdout).not.toContain('shrank')
   expect(await restoreOffline('after-copy-back')).toMatchObject({
