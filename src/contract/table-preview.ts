@@ -40,9 +40,9 @@ export function tabulatePreview(
 export function describeUnknownRows({ unknownAfter }: { unknownAfter?: string }, hasNothing = false): string[] {
   if (unknownAfter === undefined) return []
   return [
-    `Rows that were written after ${unknownAfter} cannot be repaired from this state. How many of them the mistake has hit is unknown.`,
+    `Rows that were written after ${unknownAfter} are not in the restored data. If the mistake has also hit such rows, they stay as they are.`,
     ...(hasNothing
-      ? ['If older data is lost, this state is from after the loss: choose an earlier time or recovery point.']
+      ? ['If older data is lost, the restored data is from after the loss: choose an earlier time or recovery point.']
       : []),
   ]
 }

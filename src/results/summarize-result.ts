@@ -23,6 +23,7 @@ import {
 } from '../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../core/measurement.ts'
 import { describeParents } from '../core/points/delta-policy.ts'
+import { parsePointId } from '../core/points/ids.ts'
 import { omissionWarnings } from '../core/points/omissions.ts'
 import { isRestoreDepth } from '../core/points/verification-depths.ts'
 import { formatWarning, type Warning } from '../core/warnings.ts'
@@ -225,11 +226,17 @@ export function describeVerification({ id, repository, depth, passed, checks, se
 /** Says which state a restore or a point-in-time recovery has brought back, and where. */
 export function describeRestore(report: RestoreReport | RecoveryReport): string {
   const { repository, undo } = report
+  const origin = repository ? ` from ${repository}` : ''
+  if ('base' in report && !hasReplayed(report)) return `restored ${report.base}${origin} to a new instance`
   if ('base' in report)
     return `recovered a new instance to ${describeMoment(report.stoppedAt)}, from ${report.base}${formatLocation(repository)}`
   const state = undo ? `the state before transaction ${undo.xid}` : report.id
-  return `restored ${state}${repository ? ` from ${repository}` : ''} ${describeDestination(report)}`
+  return `restored ${state}${origin} ${describeDestination(report)}`
 }
+
+/** Without WAL or events, a time only selects a backup. */
+const hasReplayed = ({ base, stoppedAt }: RecoveryReport): boolean =>
+  (stoppedAt.lsn ?? stoppedAt.sequence) !== undefined || parsePointId(base)?.kind === 'recovered'
 
 function describeMoment({ time, ...position }: RecoveryReport['stoppedAt']): string {
   const exact = formatStopPosition(position)

@@ -173,15 +173,17 @@ export function choosePointAt(
         next: 'name either the time or the recovery point',
       },
     )
+  const ageMs = Date.parse(time) - Date.parse(getDataTime(point))
+  const relation = ageMs < 0 ? 'began in the second' : 'is the newest backup at or before'
   const distance =
-    Date.parse(time) - Date.parse(getDataTime(point)) < 1000
+    ageMs < 1000
       ? `It has the data as of ${getDataTime(point)}`
       : `It lacks the writes of the ${formatTimeSpan(getDataTime(point), time)} in between`
   const warnings = dedupeWarnings([...choice.warnings, ...listPointWarnings(point, points)])
   return {
     id: point.id,
     warnings,
-    note: `${point.id} is the newest backup at or before ${time}. ${distance}`,
+    note: `${point.id} ${relation} ${time}. ${distance}`,
   }
 }
 

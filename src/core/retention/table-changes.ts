@@ -190,5 +190,5 @@ export function adviseOnTableChange(source: string, change: TableChange & { isHe
   const { table, kind, heldId, isHeld } = change
   const undo =
     kind === 'updated' ? formatRevertCommand(source, table) : formatTableRestoreCommand(source, heldId, table)
-  return `${describeTableChange(change)} after ${heldId}${isHeld ? ', which is held' : ''}. If that was an accident: ${undo}`
+  return `${describeTableChange(change)} after ${heldId}${isHeld ? ', which is kept on hold' : ''}. If that was an accident: ${undo}`
 }

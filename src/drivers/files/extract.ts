@@ -92,7 +92,7 @@ export async function requireSpace(folder: string, job: TreeReadJob): Promise<vo
  */
 export async function extractTree(job: TreeReadJob, dir: string, owners: OwnerMapping): Promise<RequestedPaths> {
   const { manifest, signal } = job
-  job.onProgress({ phase: 'index' })
+  job.onProgress({ phase: 'read the list of files' })
   const index = requireArtifactByRole(manifest, 'index')
   await pipeline(readDecrypted(job, index), createWriteStream(getIndexPath(dir)), { signal })
   if ((await digestIndex(readIndexFile(dir))) !== getRecordedIndexDigest(manifest))

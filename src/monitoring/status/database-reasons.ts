@@ -55,7 +55,7 @@ export function* databaseReasons({
     yield {
       ...doctor,
       code: 'discoveryFailed',
-      text: 'New databases cannot be discovered',
+      text: 'The last search for new databases has failed',
       detail: notices.discoveryFailed,
     } as const
   if (unknownSources.length > 0) {

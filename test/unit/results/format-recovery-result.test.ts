@@ -29,3 +29,13 @@ it('a recovery report prints runnable commands, and only a warning for a table t
     `to copy back: ${copyBack}`,
   ])
 })
+
+it.each([
+  ['20260115_033000_full', '0/1', /^recovered a new instance to 1\d Jan 2026, [\d:]+ \S+ \(0\/1\), from /],
+  ['20260115_033000_recovered', undefined, /^recovered a new instance to 1\d Jan 2026, /],
+  ['20260115_033000_manual', undefined, /^restored 20260115_033000_manual to a new instance$/],
+])('a recovery from %s names its moment only if WAL was replayed', (base, lsn, heading) => {
+  const stoppedAt = { time: '2026-01-15T12:00:00Z', lsn, paused: false }
+  const report = { source: 'shop', instance: 'pitr-1', base, stoppedAt, tables: [], warnings: [] }
+  expect(formatWorkflowResult('pointInTimeRecovery', report)[0]).toMatch(heading)
+})
