@@ -40,7 +40,7 @@ export function tabulatePreview(
 export function describeUnknownRows({ unknownAfter }: { unknownAfter?: string }, hasNothing = false): string[] {
   if (unknownAfter === undefined) return []
   return [
-    `Rows that were written after ${unknownAfter} are not in the restored data. If the mistake has also hit such rows, they stay as they are.`,
+    `Rows that were written after ${unknownAfter} are not in the restored data. How many of them the mistake has hit is unknown.`,
     ...(hasNothing
       ? ['If older data is lost, the restored data is from after the loss: choose an earlier time or recovery point.']
       : []),
