@@ -8,6 +8,7 @@ import type { CopyBackResult, LostDependents, RestoredTable, RestoreReport } fro
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import { getTraits, loadDriver } from '../../src/drivers/registry.ts'
 import { copyTablesBack, type CopyTablesOptions, notRestoredError } from '../../src/restore/tables/copy-tables.ts'
+import { digestInstanceCatalog } from '../../src/restore/tables/catalog-digest.ts'
 import { previewTables, type TablesPreview } from '../../src/restore/tables/preview.ts'
 import { listReferencingTables } from '../../src/restore/tables/related-tables.ts'
 import { hasRestoredRows, withLiveSession } from '../../src/postgres/restore/restore-sessions.ts'
@@ -34,9 +35,14 @@ import { pathExists } from '../../src/util/filesystem/missing-files.ts'
  * names the backed-up source, to prevent copying tables into a different source's database.
  */
 interface InstanceMetadata
-  extends Pick<CopyTablesOptions, 'where' | 'conditionTables' | 'omittedRows' | 'revert' | 'undo' | 'removedRows'> {
+  extends Pick<
+    CopyTablesOptions,
+    'where' | 'conditionTables' | 'omittedRows' | 'revert' | 'undo' | 'removedRows' | 'catalogDigest'
+  > {
   source: string
   connection: string
+  /** As in the driver's `RestoredInstance`. */
+  isUntrusted?: boolean
   recoveryPoint?: string
   /** The time (ISO 8601) up to which the instance has the writes of the source. */
   dataTime?: string
@@ -142,6 +148,16 @@ async function openInstance(services: Services, input: CopyBackInput, context: A
         next: 'use the command that the restore printed',
       },
     )
+  const restoreAgain = formatRestoreCommand({
+    source,
+    recoveryPoint: metadata.recoveryPoint ?? 'latest',
+    tables: input.tables,
+  })
+  if (metadata.isUntrusted)
+    throw errors.sourceUnfit(
+      `Cannot copy back from ${instance}: it was loaded as a superuser, so code in the backup may have changed it`,
+      { object: instance, next: `restore only the tables, which needs no superuser: ${restoreAgain}` },
+    )
   if (input.into === undefined) requireSameRevert(input, metadata.revert)
   return {
     ...metadata,
@@ -193,7 +209,7 @@ async function identifyLiveDatabase(services: Services, input: CopyBackInput, co
 interface RestoredInstance
   extends Pick<
     InstanceMetadata,
-    'recoveryPoint' | 'dataTime' | 'where' | 'omittedRows' | 'revert' | 'undo' | 'removedRows'
+    'recoveryPoint' | 'dataTime' | 'where' | 'omittedRows' | 'revert' | 'undo' | 'removedRows' | 'isUntrusted'
   > {
   source: string
   instance: string
@@ -273,7 +289,8 @@ export async function prepareCopyBack(
     : { tables: [], unknown: [], samples: [] }
 
   const offeredTables = listTablesToCopyBack(tables)
-  const metadata: InstanceMetadata = { ...origin, restoredTables, conditionTables, offeredTables }
+  const catalogDigest = await digestInstanceCatalog(connection, signal)
+  const metadata: InstanceMetadata = { ...origin, catalogDigest, restoredTables, conditionTables, offeredTables }
   await writeFile(join(dir, METADATA_FILE), JSON.stringify(metadata))
   if (samples.length > 0) await writeSamples(dir, samples)
 

@@ -89,8 +89,8 @@ export async function restoreToNewInstance(
     if (replay && !stoppedAt) throw unknownStopError(source)
 
     // The report shows what a copy-back of the requested tables would change.
-    const { connection, database, connect } = target
-    const compared = replay?.tables ?? tables
+    const { connection, database, connect, isUntrusted } = target
+    const compared = isUntrusted ? undefined : (replay?.tables ?? tables)
     const dataTime = replay
       ? (replay.target.time ?? stoppedAt?.time)
       : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
@@ -100,6 +100,7 @@ export async function restoreToNewInstance(
       ...origin,
       instance,
       connection,
+      isUntrusted,
       tables: compared,
       relatedTables,
       where,

@@ -41,6 +41,12 @@ const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'moni
 /** Production code gets this driver only from the registry. Shared code for dumps is in `src/postgres`. */
 const DUMP_DRIVER = 'src/drivers/postgres-logical'
 
+/** These folders work on restored data whose result is trusted, so they get their sessions from restore-sessions.ts. */
+const RESTORED_DATA_FOLDERS = ['tables', 'undo', 'wal'].map((name) => `src/restore/${name}`)
+/** This file probes only the live server. */
+const LIVE_PROBE = 'src/restore/wal/plan-replay.ts'
+const SESSION_OPENER = 'src/postgres/connection/client.ts'
+
 const listLayersUpTo = (folder: string): string[] => LAYERS.slice(0, LAYERS.indexOf(folder) + 1)
 
 export const RULES: readonly ImportRule[] = [
@@ -80,6 +86,12 @@ export function checkImport(file: string, { specifier, typeOnly }: SourceImport)
     return rule.forbidden?.test(specifier) ? `${rule.from} must not import ${specifier}` : undefined
   if (isWithin(target, DUMP_DRIVER) && !['src/drivers', 'scripts'].some((folder) => isWithin(file, folder)))
     return `${file} may not import ${target}: load the driver from the registry, or move shared code to src/postgres`
+  if (
+    target === SESSION_OPENER &&
+    file !== LIVE_PROBE &&
+    RESTORED_DATA_FOLDERS.some((folder) => isWithin(file, folder))
+  )
+    return `${file} may not import ${target}: use withRestoredSession or withLiveSession, and session-queries.ts`
   if (rule.allowed.some((folder) => isWithin(target, folder))) return undefined
   if (!rule.types?.some((folder) => isWithin(target, folder)))
     return `${rule.from} may not import ${target}: only ${rule.allowed.join(', ')}`

@@ -273,6 +273,8 @@ export interface RestoredInstance {
    * on a socket in `dir`, or on the loopback interface.
    */
   connection: string
+  /** True if code in the restored data may have had an administrator's rights. Nothing may be copied back from there. */
+  isUntrusted?: boolean
   /** The name of the restored database, collection or directory. */
   database: string
   /**

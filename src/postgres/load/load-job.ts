@@ -1,6 +1,7 @@
 /** Describes one load of a dump into a running server, and opens the sessions that perform it. */
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
+import type { Manifest } from '../../core/records/schemas.ts'
 import { type Client, prepareConnection, withClient } from '../connection/client.ts'
 import { parseConnection, withDatabase } from '../connection/conninfo.ts'
 import { describeEntry, type TocEntry } from '../backup/dump-toc.ts'
@@ -28,7 +29,7 @@ import type { Loss } from './load-problems.ts'
 import { parseServerError } from './server-errors.ts'
 
 /**
- * The login of a load into a live server, and the work that remains for the administrator. The load fills the lists.
+ * The login that runs the statements of a dump, and the work that remains for the administrator. The load fills the lists.
  */
 export interface LoadLogin extends TemporaryLogin, AdminStatements {
   /** True if Holdfast did not write the dump, so that its text cannot be trusted. */
@@ -38,6 +39,12 @@ export interface LoadLogin extends TemporaryLogin, AdminStatements {
   restrictivePolicies: Set<string>
   /** The REFRESH statements of an archive, or the failed REFRESH statements of a script. */
   views: string[]
+}
+
+/** Returns a login for a load of this recovery point, with no work for the administrator yet. */
+export function toLoadLogin(session: TemporaryLogin, { imported }: Manifest, mapping: RoleMapping): LoadLogin {
+  const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
+  return { ...session, ...remaining, mapping, isImported: imported !== undefined }
 }
 
 export interface LoadJob

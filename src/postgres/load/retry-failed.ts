@@ -100,7 +100,7 @@ async function retryDefinition(
     if (failure === undefined) return {}
 
     // In a scratch instance, it is harmless to make the owner a superuser for one transaction.
-    const lifted = load.isIsolated && failure.kind === 'owner-denied' && withSuperuserOwner(statement)
+    const lifted = load.isIsolated && !load.login && failure.kind === 'owner-denied' && withSuperuserOwner(statement)
     if (lifted) return { error: await trySql(client, lifted) }
 
     // If the statement needs a superuser, the superuser's error explains the problem.
@@ -209,7 +209,7 @@ type RowLoader = (entry: TocEntry) => Promise<ServerError | undefined>
  * @returns A problem for each table that remains empty, and for each constraint that had to be marked NOT VALID.
  */
 export async function reloadRows(
-  target: LoadTarget & Pick<LoadJob, 'canSimplify'>,
+  target: LoadTarget & Pick<LoadJob, 'canSimplify' | 'isIsolated'>,
   entries: readonly TocEntry[],
   load: RowLoader,
   report: ReportMissing<MissingObject> = toLosses,
@@ -221,7 +221,8 @@ export async function reloadRows(
     const remaining: MissingObject[] = []
     for (const entry of entries) {
       const reload = async () => {
-        const options = { dropped, canDropAll: target.canSimplify }
+        // The login of an instance may be unable to run a check, and the user still needs the rows.
+        const options = { dropped, canDropAll: target.canSimplify || (target.isIsolated && target.login !== undefined) }
         const error = await loadWithoutChecks(client, load, entry, options)
         const problems =
           error && target.canSimplify && isUndefined(error) ? await convertReferencesToText(client, entry, error) : []

@@ -322,7 +322,8 @@ async function withLoadProgress<T>(load: LoadJob, body: () => Promise<T>): Promi
 const findArtifact = ({ artifacts }: Manifest, role: string) => artifacts.find((artifact) => artifact.role === role)
 
 /** True if pg_restore can create the database from the archive, which also restores its settings and privileges. */
-function isCreatedByArchive({ manifest, database }: LoadJob): boolean {
+function isCreatedByArchive({ manifest, database, login }: LoadJob): boolean {
+  if (login) return false
   const source = readRecordedSource(manifest)
   return source.database.name === database && !source.selection.tables?.length && !findArtifact(manifest, 'plain')
 }

@@ -1,5 +1,5 @@
 /**
- * Keeps a source's code away from the administrator while a dump is loaded into a live server.
+ * Keeps a source's code away from the administrator while a dump is loaded into a live server, or a trusted instance.
  *
  * A temporary login without memberships creates and fills all objects, and so owns them. The administrator creates the
  * extensions beforehand, and assigns the real owners and privileges afterwards. An administrator who is not a superuser
@@ -8,7 +8,7 @@
 import { writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors } from '../../core/errors.ts'
-import { toWarnings } from '../../core/warnings.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { queryColumn, queryRows, withDatabase } from '../connection/client.ts'
 import { FIRST_USER_OID } from '../restore/dependencies.ts'
 import { listRoles, mapRoles } from '../sql/role-mapping.ts'
@@ -21,11 +21,12 @@ import {
   type LoadLogin,
   type LocalArchive,
   runStatements,
+  sandboxLoader,
   withLoadSession,
   STANDBY_SCHEMA,
 } from './load-job.ts'
 import { emptyView, refreshViews } from './materialized-views.ts'
-import { describeRefusedOwner } from './restricted-owners.ts'
+import { describeRefusedOwner, withSuperuserOwner } from './restricted-owners.ts'
 import { type Loss, toLosses } from './load-problems.ts'
 import { isUndefined } from './server-errors.ts'
 import { sqlPattern } from '../../core/sql-lexer.ts'
@@ -138,7 +139,7 @@ async function writeDefinitions(load: LoadJob, { path, entries }: LocalArchive):
   const definitions = entries.filter((entry) => !/^(?:TABLE DATA|BLOBS)$/.test(entry.kind) && !load.shouldSkip?.(entry))
   await writeFile(list, definitions.map(({ id }) => `${id};\n`).join(''))
   const args = [entries.length > 0 ? `--use-list=${list}` : '--schema-only', `--file=${script}`, path]
-  await run({ program: join(load.binDir, 'pg_restore'), args }, { signal: load.signal })
+  await run(await sandboxLoader(load, { program: join(load.binDir, 'pg_restore'), args }), { signal: load.signal })
   return script
 }
 
@@ -153,7 +154,7 @@ const VIEWS_SQL = `select m.oid::regclass::text as name, statement, relispopulat
 
 /**
  * Refreshes the materialized views as their owners, because their rows can depend on the role. Returns `problems`, the
- * failed refreshes, and `warnings`, which names the views that keep the login's rows.
+ * failed refreshes, and `viewsNote`, which names the views that keep the login's rows.
  */
 async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) {
   const { safe = [], unsafe = [] } = await withLoadSession(load, async (client) => {
@@ -167,11 +168,11 @@ async function refreshAsOwners(load: LoadJob, { views, isImported }: LoadLogin) 
     return groups
   })
   const names = unsafe.flatMap(({ name, isFilled }) => (isFilled ? name : [])).join(', ')
-  const warning = `a temporary role filled these materialized views instead of their owners: ${names}. Their rows differ if they depend on the current role. If you trust the code that they call, run: refresh materialized view NAME`
+  const viewsNote = `a temporary role filled these materialized views instead of their owners: ${names}. Their rows differ if they depend on the current role. If you trust the code that they call, run: refresh materialized view NAME`
   const statements = safe.map(({ statement }) => statement)
   return {
     problems: await refreshViews(load, statements),
-    warnings: toWarnings('restored-differently', names ? warning : undefined),
+    viewsNote: names ? viewsNote : undefined,
   }
 }
 
@@ -229,8 +230,8 @@ function grantAsOwners(statements: AdminStatement[], { mapping: { roles } }: Loa
 
 /**
  * Disables the login, and applies the owners, privileges, comments and event triggers of the loaded objects. Returns
- * `problems`, one for each statement that the server rejects, `warnings` for the result of the restore, and `isChanged`
- * if a grantor differs from the source's.
+ * `problems`, one for each statement that the server rejects, `warnings` for the result of the restore, `viewsNote` about
+ * materialized views that their owners could not refresh, and `isChanged` if a grantor differs from the source's.
  *
  * @param owner - The role for the objects whose owner the dump does not name.
  * @param options - With `allowsDropped`, statements about objects that no longer exist may fail.
@@ -295,7 +296,7 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
   rejected.push(...(await runAll(job.isSuperuser ? rest : grantAsOwners(rest, login))))
 
   // Event triggers come last, so that the statements of the restore do not fire them.
-  const { problems, warnings } = await refreshAsOwners(load, login)
+  const { problems, viewsNote } = await refreshAsOwners(load, login)
   rejected.push(
     ...(await tryAsAdmin(
       load,
@@ -313,9 +314,24 @@ export async function handOver(job: LoadJob & { login: LoadLogin }, owner: strin
     return error.kind === 'owner-denied' ? 'ownersOf' : 'others'
   })
   const failed = others.filter(({ error }) => !(allowsDropped && isUndefined(error)))
-  for (const { entry } of ownersOf)
-    if (entry) warnings.push({ id: 'privileges', message: describeRefusedOwner(entry, login.mapping.roles) })
-  return { problems: [...toLosses(failed), ...problems], warnings, isChanged: grantors.length + ownersOf.length > 0 }
+  const refused = job.isIsolated ? await assignRefusedOwners(load, settings, ownersOf) : ownersOf
+  const warnings = refused.flatMap(({ entry }): Warning[] =>
+    entry ? [{ id: 'privileges', message: describeRefusedOwner(entry, login.mapping.roles) }] : [],
+  )
+  const isChanged = grantors.length + refused.length > 0
+  return { problems: [...toLosses(failed), ...problems], warnings, viewsNote, isChanged }
+}
+
+/**
+ * In a scratch instance, it is harmless to make an owner a superuser for one transaction. Returns the statements that
+ * are still rejected.
+ */
+function assignRefusedOwners(load: LoadJob, settings: readonly AdminStatement[], refused: readonly AdminStatement[]) {
+  const lifted = refused.map(({ statement, entry }) => ({
+    statement: withSuperuserOwner(statement) ?? statement,
+    entry,
+  }))
+  return tryAsAdmin(load, lifted.length > 0 ? [...settings, ...lifted] : [])
 }
 
 /** Captures a restrictive policy up to its expressions, its name, its table, and whether it is about inserts. */

@@ -27,6 +27,7 @@ import { findRestoreBinDir, readRecordedSource } from '../dump/database-info.ts'
 import { isSkippedByRestore } from '../dump/find-omissions.ts'
 import { analyzeTables } from '../load/analyze.ts'
 import { estimateDumpFraction } from '../load/load-archive.ts'
+import { type InstanceLoad, loadAsLogin, mayHaveUntrustedCode, needsSuperuser } from '../load/instance-login.ts'
 import type { LoadJob } from '../load/load-job.ts'
 import { loadDatabase, loadRoles, restoreSearchPath } from '../load/roles-and-database.ts'
 import { toProblemWarning } from '../load/load-problems.ts'
@@ -76,11 +77,18 @@ const SCRATCH_SETTINGS = {
  * Creates an isolated instance in `job.dir` and loads the recovery point into it. With the option `tables`, loads all
  * definitions but only the rows of those tables.
  *
+ * The code of the dump's owners gets no privileges, except in a verification, and in a whole database that only a
+ * superuser can load. Such an instance has `isUntrusted`.
+ *
+ * @param options - With `loadsAllRows`, the option `tables` does not limit the rows.
  * @throws SPACE_SHORT if the directory has too little free space.
  */
-export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Promise<RestoreOutput> {
+export async function restoreDatabase(
+  job: RestoreJob<LogicalSourceConfig>,
+  { loadsAllRows = false } = {},
+): Promise<RestoreOutput> {
   const { config, manifest, dir } = job
-  const { tables } = job.options
+  const tables = loadsAllRows ? undefined : job.options.tables
   const { name: database, bootstrapRole } = readRecordedSource(manifest).database
   const binDir = await findRestoreBinDir(job)
   await makeScratchFolder(dir, SCRATCH_USER)
@@ -112,7 +120,7 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     filterRows: config.events ? undefined : job.filterRows,
   }
   const providerOnly = new Set(readRecordedSource(manifest).providerOnly)
-  const workEntries = await selectWorkEntries(job)
+  const workEntries = await selectWorkEntries(job, tables)
   const workIds = new Set(workEntries.map(({ id }) => id))
   load.shouldSkip = (entry) => providerOnly.has(describeEntry(entry)) || workIds.has(entry.id)
   const loadNotes = describeWorkEntries(manifest, workEntries)
@@ -126,11 +134,12 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   job.onProgress({ phase: 'create the roles' })
   const fail = (error: unknown) => throwLoadFailure(job, error, setup.notes)
   const roleWarnings = await loadRoles(load).catch(fail)
-  const problems = await loadDatabase(load, () => restoreSearchPath(load)).catch(fail)
+  const { problems, isUntrusted, ...loaded } = await loadInstance(job, load).catch(fail)
   const warnings = [
     ...toWarnings('settings', ...setup.warnings),
     ...roleWarnings,
     ...problems.map((problem) => toProblemWarning(problem, manifest)),
+    ...loaded.warnings,
     ...(await handOverEventTriggers(connection)),
   ]
   // A verification reports only warnings, and a setting that was not recorded may be their cause.
@@ -145,9 +154,9 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
     connection: formatConnection({ ...server, dbname: database }),
     database,
     matchedTables: load.matchedTables,
+    isUntrusted,
   }
   warnings.push(...(await warnAboutDumpLosses(target.connection, job.signal)))
-  if (!tables) warnings.push(...toWarnings('statistics', ...(await analyzeTables(load))))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
   const notes = omissionLines(
     manifest.omissions?.filter((omission) => omission.cause === 'unavailable' || isSkippedByRestore(omission)),
@@ -163,6 +172,39 @@ export async function restoreDatabase(job: RestoreJob<LogicalSourceConfig>): Pro
   }
 }
 
+/** Loads the database with the fewest privileges that suffice. */
+async function loadInstance(job: RestoreJob<unknown>, load: LoadJob): Promise<InstanceLoad & { isUntrusted?: true }> {
+  if (job.depth !== undefined) return { ...(await loadAsSuperuser(load)), isUntrusted: true }
+  if (!(await mayHaveUntrustedCode(load))) return loadAsSuperuser(load)
+
+  // Selected tables are restored for a copy-back.
+  if (job.options.tables) return loadAsLogin(load)
+
+  // A whole database must be complete. An imported dump often has objects that only a superuser may create.
+  if (!job.manifest.imported) {
+    const loaded = await loadAsLogin(load)
+    if (!loaded.problems.some(needsSuperuser)) return loaded
+    await resetLoad(load)
+  }
+  return { ...(await loadAsSuperuser(load)), isUntrusted: true }
+}
+
+async function loadAsSuperuser(load: LoadJob): Promise<InstanceLoad> {
+  const problems = await loadDatabase(load, () => restoreSearchPath(load))
+  return { problems, warnings: toWarnings('statistics', ...(load.tables ? [] : await analyzeTables(load))) }
+}
+
+/** Removes the database and the files of a load, so that it can be repeated. */
+async function resetLoad(load: LoadJob): Promise<void> {
+  // DROP DATABASE refuses a template, and a database that has subscriptions.
+  await queryRows(load.connection, 'update pg_database set datistemplate = false where datname = $1', load.database)
+  await queryRows(load.connection, 'delete from pg_subscription')
+  await queryRows(load.connection, `drop database ${quoteIdentifier(load.database)} with (force)`)
+  await run({ program: 'rm', args: ['-rf', '--', load.dir] })
+  await mkdir(load.dir, { mode: 0o700 })
+  load.analyzedTables = []
+}
+
 /** An operator waits for a restore, so it uses the whole machine. A verification may share it with the live server. */
 async function chooseLoadSize(job: RestoreJob<LogicalSourceConfig>): Promise<Pick<LoadJob, 'jobs' | 'indexMemory'>> {
   const { jobs: requestedJobs } = job.options
@@ -172,9 +214,12 @@ async function chooseLoadSize(job: RestoreJob<LogicalSourceConfig>): Promise<Pic
 }
 
 /** Lists the work objects to leave out. A restore of selected tables keeps them if the user names a work table. */
-async function selectWorkEntries(job: RestoreJob<LogicalSourceConfig>): Promise<TocEntry[]> {
-  const { manifest, options } = job
-  if (!canHaveWorkObjects(manifest) || options.tables?.some(createWorkTableTest(manifest))) return []
+async function selectWorkEntries(
+  job: RestoreJob<LogicalSourceConfig>,
+  tables?: readonly string[],
+): Promise<TocEntry[]> {
+  const { manifest } = job
+  if (!canHaveWorkObjects(manifest) || tables?.some(createWorkTableTest(manifest))) return []
   return listWorkEntries(manifest, await readEntries(job))
 }
 

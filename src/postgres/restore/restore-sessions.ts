@@ -6,12 +6,13 @@ import {
   type Client,
   formatConnection,
   parseConnection,
+  prepareConnection,
   queryColumn,
   queryValue,
   withClient,
 } from '../connection/client.ts'
 import { FIRST_USER_OID } from './dependencies.ts'
-import { NO_EVENT_TRIGGERS } from '../connection/session-settings.ts'
+import { NO_EVENT_TRIGGERS, programEnvironment } from '../connection/session-settings.ts'
 import { HIDE_USER_CODE_SQL } from '../privileges/user-code.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
@@ -67,6 +68,10 @@ export async function toSuperuserConnection(connection: string): Promise<string>
   return formatConnection(parseConnection(connection), user === undefined ? {} : { user })
 }
 
+/**
+ * Runs `use` with a superuser's session on restored data. A repair and a recovery from WAL open no other such session.
+ * The data can contain code: read its tables in {@link withoutUserCode}, and write them with write-restored.ts.
+ */
 export async function withRestoredSession<T>(
   connection: string,
   signal: AbortSignal,
@@ -76,6 +81,11 @@ export async function withRestoredSession<T>(
   return withClient(connection, { signal }, (client) => client.query(settings).then(() => use(client)))
 }
 
+/** Returns the environment variables with which pg_dump reads a restored instance. */
+export const getRestoredEnvironment = async (connection: string) =>
+  programEnvironment(await prepareConnection(connection), { role: 'none' })
+
+/** Runs `use` with a session on the live database, which waits only briefly for locks. */
 export async function withLiveSession<T>(
   connection: string,
   signal: AbortSignal,

@@ -27,7 +27,7 @@ import { selectSessionSettings } from './live-settings.ts'
 import { analyzeTables } from '../load/analyze.ts'
 import { listOmittedExtensions } from '../load/extension-steps.ts'
 import { listExtensionData } from '../load/load-archive.ts'
-import type { LoadJob, LoadLogin } from '../load/load-job.ts'
+import { type LoadJob, type LoadLogin, toLoadLogin } from '../load/load-job.ts'
 import { withoutForcedPolicies } from '../load/materialized-views.ts'
 import type { LoadPlan } from '../load/load-plan.ts'
 import { planLoad } from '../load/plan-load.ts'
@@ -261,8 +261,7 @@ export async function openLoadLogin(
   const session = ownLoginReason
     ? useOwnLogin(connection, rights.user)
     : await createLogin(connection, target.role, options)
-  const remaining = { prepare: [], handOver: [], eventTriggers: [], views: [], restrictivePolicies: new Set<string>() }
-  return { ...session, ...remaining, mapping: plan.mapping, isImported: manifest.imported !== undefined }
+  return toLoadLogin(session, manifest, plan.mapping)
 }
 
 /** Overrides a default role of the login, because the plan is based on the login's own rights. */
@@ -333,6 +332,7 @@ export async function handOverAndCheck({
   })
   await load.login.drop()
   const warnings = [...requireComplete(job, plan, handedOver.problems, []), ...handedOver.warnings]
+  warnings.push(...toWarnings('restored-differently', handedOver.viewsNote))
   warnings.push(...(await warnAboutDumpLosses(withDatabase(load.connection, load.database), load.signal)))
   warnings.push(...(await warnAboutLoginTriggers(withDatabase(load.connection, load.database))))
 

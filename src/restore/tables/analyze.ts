@@ -1,6 +1,6 @@
 /** Collects planner statistics for the tables that a copy-back has created or filled. */
 import pg from 'pg'
-import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { LIVE_LOCK_TIMEOUT } from '../../postgres/restore/restore-sessions.ts'
 import { withOwnerSettings } from '../../postgres/privileges/run-as-owner.ts'
 

@@ -5,7 +5,7 @@
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { type Client, queryRows, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryRows, queryValue } from '../../postgres/restore/session-queries.ts'
 import { type TableRestoreSessions, withoutUserCode } from '../../postgres/restore/restore-sessions.ts'
 import type { TableInfo } from './table-info.ts'
 

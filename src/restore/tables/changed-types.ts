@@ -1,7 +1,7 @@
 /** Finds the types, functions and sequences that a restored table needs, and that have changed or are missing. */
 import pg from 'pg'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
-import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/restore/session-queries.ts'
 import { COLUMN_ELEMENTS_SQL } from '../../postgres/restore/column-types.ts'
 import { FIRST_USER_OID } from '../../postgres/restore/dependencies.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'

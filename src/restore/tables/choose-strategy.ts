@@ -4,7 +4,7 @@
  */
 import { errors } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
-import { type Client, queryColumn, queryRow } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryRow } from '../../postgres/restore/session-queries.ts'
 import { appendIdentifierSuffix } from '../../postgres/sql/quote.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../../postgres/privileges/user-code.ts'
 import { findTable, type TableInfo } from './table-info.ts'

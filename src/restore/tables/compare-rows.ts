@@ -4,7 +4,7 @@
  */
 import pg from 'pg'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
-import { type Client, queryColumn, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryValue } from '../../postgres/restore/session-queries.ts'
 import { withTablesOnly } from '../../postgres/connection/session-settings.ts'
 import {
   buildRowTextSql,

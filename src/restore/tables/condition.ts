@@ -2,7 +2,7 @@
 import { rm } from 'node:fs/promises'
 import pg from 'pg'
 import { errors } from '../../core/errors.ts'
-import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { grantTemporarySchemaAccess, withOwnerSettings } from '../../postgres/privileges/run-as-owner.ts'
 import { generateTempName, withoutUserCode } from '../../postgres/restore/restore-sessions.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'

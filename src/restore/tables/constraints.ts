@@ -1,6 +1,6 @@
 /** Restores the check constraints and foreign keys of a recreated table. */
 import { messageOf } from '../../core/errors.ts'
-import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/restore/session-queries.ts'
 import { NO_ROW_SECURITY, runAsOwner, withOwnerTransaction } from '../../postgres/privileges/run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { formatOrphanAdvice, ORPHANS_QUERY_SQL } from './related-tables.ts'

@@ -6,9 +6,10 @@ import pg from 'pg'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { type Client, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryValue } from '../../postgres/restore/session-queries.ts'
 import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts'
 import { analyzeTables } from './analyze.ts'
+import { requireSameCatalog } from './catalog-digest.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
 import { buildTableDdl } from './ddl.ts'
 import { INTO_HINT, type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
@@ -55,6 +56,8 @@ export interface CopyTablesOptions extends TableRestoreScope, NewTableNaming, Tr
   dependents?: 'with' | 'only'
   /** If set, puts old values back instead of inserting rows. */
   revert?: SavedRevert
+  /** The result of `digestInstanceCatalog` right after the restore. */
+  catalogDigest?: string
 }
 
 /**
@@ -74,6 +77,7 @@ export async function copyTablesBack(input: CopyTablesOptions): Promise<CopiedTa
 async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOptions): Promise<CopiedTables> {
   const { restored, live } = sessions
   const tables = await resolveTables(restored, options)
+  if (options.dependents) await requireSameCatalog(restored, options, tables)
   const committed =
     options.dependents === 'only' ? { tables: [], warnings: [] } : await findCommittedResult(live, options.receipt)
   const copied: CopiedTables =
@@ -179,6 +183,8 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
     sessions,
     allRows.flatMap(({ written }) => written),
   )
+  const createsObjects = largeObjects.missing.length > 0 || planned.some(({ plan }) => plan.way !== 'merge')
+  if (createsObjects) await requireSameCatalog(sessions.restored, options, tables)
   if (isSuperuser) await requireLiveDiskSpace(sessions, allRows, largeObjects.missing)
 
   // Up to this line, the live database was only read.

@@ -2,7 +2,7 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import pg from 'pg'
 import type { Warning } from '../../core/warnings.ts'
-import { type Client, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryValue } from '../../postgres/restore/session-queries.ts'
 import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts'
 import type { Dependent } from './find-dependents.ts'
 import { applyGrants } from './privileges.ts'

@@ -2,7 +2,7 @@
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { queryColumn, queryRow, queryRows, queryValue } from '../../postgres/connection/client.ts'
+import { queryColumn, queryRow, queryRows, queryValue } from '../../postgres/restore/session-queries.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { formatObjectIds, type LargeObjectPlan, listAbsentObjects, toBatches } from './find-large-objects.ts'

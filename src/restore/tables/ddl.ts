@@ -5,18 +5,21 @@
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import { type Client, prepareConnection, queryColumn, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryValue } from '../../postgres/restore/session-queries.ts'
 import { createTocParser, qualifiedEntryName, type TocEntry } from '../../postgres/backup/dump-toc.ts'
 import { listWorkEntries } from '../../postgres/backup/work-objects.ts'
 import { listInstalledExtensions } from '../../postgres/extensions.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
-import { programEnvironment } from '../../postgres/connection/session-settings.ts'
 import { blankAttverOptions, quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { startChain } from '../../util/process/pipeline.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import { buildGrantSql, GRANT_TARGET_SQL } from './privileges.ts'
-import type { TableRestoreDatabases, TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import {
+  getRestoredEnvironment,
+  type TableRestoreDatabases,
+  type TableRestoreSessions,
+} from '../../postgres/restore/restore-sessions.ts'
 import { buildPolicySql, hasSameAccess } from './policies.ts'
 import { planPublications, type PublicationExclusion } from './publications.ts'
 import { findSequencePosition } from './referrers.ts'
@@ -195,7 +198,7 @@ export async function dumpSchema(
   const args = ['--format=custom', '--schema-only', '--no-privileges', '--no-subscriptions', '--encoding=UTF8']
   if ((await queryValue(session, 'show quote_all_identifiers')) === 'on') args.push('--quote-all-identifiers')
   if (tables.length > 0) args.push('--no-publications', ...tables.map((name) => `--table=${name}`))
-  const env = programEnvironment(await prepareConnection(restored), { role: 'none' })
+  const env = await getRestoredEnvironment(restored)
   const head = createTocParser(blankAttverOptions)
   head.take(await buffer(startChain([{ program: join(folder, 'pg_dump'), args, env }], { signal }).stdout))
   return head.entries

@@ -4,8 +4,7 @@
  */
 import { mkdir, rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
-import { pipeline } from 'node:stream/promises'
-import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
+import { to as copyTo } from 'pg-copy-streams'
 import { HoldfastError, hasErrorCode } from '../../core/errors.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { splitNames, unquoteKeywords } from '../../core/sql-lexer.ts'
@@ -19,8 +18,9 @@ import {
 } from '../../postgres/dump/stored-rows.ts'
 import { readEntries } from '../../postgres/load/plan-load.ts'
 import { parseCopyTarget } from '../../postgres/backup/dump-toc.ts'
-import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { generateTempName, withLiveSession } from '../../postgres/restore/restore-sessions.ts'
+import { copyIntoRestored } from '../../postgres/restore/write-restored.ts'
 import { quoteLiteral } from '../../postgres/sql/quote.ts'
 import { quoteWords } from '../../postgres/sql/sql-text.ts'
 import {
@@ -32,7 +32,7 @@ import {
   type TableDifference,
 } from '../../postgres/dump/diff-rows.ts'
 import { hasInheritance } from './choose-strategy.ts'
-import { createTempTable, saveRows } from './row-files.ts'
+import { analyzeTempTable, createTempTable, saveRows } from './row-files.ts'
 import type { TableRestoreScope } from './select-rows.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
@@ -43,7 +43,7 @@ const formatCopyOptions = (manifest: Manifest): string =>
   `(encoding ${quoteLiteral(readRecordedSource(manifest).database.encoding)})`
 
 /** Another server may have keywords that the source's version did not quote. */
-const quoteNames = (sql: string): string => quoteWords(sql, () => true)
+export const quoteNames = (sql: string): string => quoteWords(sql, () => true)
 
 /** Runs `use` with a session on the live database that prints rows as pg_dump does. */
 const withDumpSession = async <T>({ live, signal }: LiveAccess, use: (client: Client) => Promise<T>): Promise<T> =>
@@ -85,21 +85,28 @@ export function createLiveRowFilter(
   }
 }
 
-/** Opens the rows that a dump has of a table, including the rows of partitions that no longer exist. */
-async function openDumpedTable(point: ReadablePoint, { tree }: TableInfo) {
+/**
+ * Opens the rows of a dump. Returns a function that selects those of a table and its parts (`TableInfo.tree`), including
+ * the rows of partitions that no longer exist.
+ */
+export async function openDumpedTables(point: ReadablePoint) {
   const entries = await readEntries(point)
   const stored = await openStoredRows(point, entries)
   const { partitionParents = {}, tables = {} } = point.manifest.content ?? {}
-  const members = new Set(tree.map(unquoteKeywords))
-  const isMember = (name?: string): boolean =>
-    name !== undefined && (members.has(unquoteKeywords(name)) || isMember(partitionParents[name]))
   const targets = entries.flatMap(({ kind, copy }) => (kind === 'TABLE DATA' ? parseCopyTarget(copy) : []))
-  const columns = new Map(targets.flatMap(({ name, columns }) => (isMember(name) ? [[name, columns]] : [])))
-  const blocks = stored.blocks.filter(({ table }) => columns.has(table))
-  return { ...stored, blocks, columns, digests: tables, format: formatCopyOptions(point.manifest) }
+
+  return (tree: readonly string[]) => {
+    const members = new Set(tree.map(unquoteKeywords))
+    const isMember = (name?: string): boolean =>
+      name !== undefined && (members.has(unquoteKeywords(name)) || isMember(partitionParents[name]))
+    const columns = new Map(targets.flatMap(({ name, columns }) => (isMember(name) ? [[name, columns]] : [])))
+    const blocks = stored.blocks.filter(({ table }) => columns.has(table))
+    return { ...stored, blocks, columns, digests: tables, format: formatCopyOptions(point.manifest) }
+  }
 }
 
-type DumpedTable = Awaited<ReturnType<typeof openDumpedTable>>
+/** The rows of one table in a dump. `columns` has the column list of each part, and `format` the options of COPY. */
+export type DumpedTable = ReturnType<Awaited<ReturnType<typeof openDumpedTables>>>
 
 /** Copies a live table to files, in one snapshot, because the comparison reads it twice. */
 const dumpLiveTable = (access: LiveAccess, { name }: TableInfo, format: string, dir: string) =>
@@ -151,10 +158,12 @@ async function loadDifference(
 
   await restored.query('reset lc_monetary')
   for (const file of files) {
-    const sql = `copy ${name} (${quoteNames(columns.get(file.table) ?? '')}) from stdin ${format}`
-    await pipeline(readRowFiles([file]), restored.query(copyFrom(sql)))
+    const names = splitNames(quoteNames(columns.get(file.table) ?? ''))
+    const text = readRowFiles([file])
+    await copyIntoRestored(restored, { table: name, ownerOf: table.name, columns: names, format, text })
   }
-  await restored.query(`set lc_monetary = 'C'; analyze ${name}`)
+  await restored.query(`set lc_monetary = 'C'`)
+  await analyzeTempTable(restored, name)
   return name
 }
 
@@ -174,8 +183,8 @@ export async function diffTableStates(
   const dir = join(scope.dir, generateTempName())
   await mkdir(dir, { recursive: true, mode: 0o700 })
   try {
-    const first = await openDumpedTable(earlier, table)
-    const dumped = later && (await openDumpedTable(later, table))
+    const first = (await openDumpedTables(earlier))(table.tree)
+    const dumped = later && (await openDumpedTables(later))(table.tree)
     const bytes = first.blocks.reduce((sum, { start, end }) => sum + end - start, 0)
     if (!dumped) await requireFreeSpace(dir, 2 * bytes, `compare ${table.name} with the live table`)
     const second = dumped ?? (await dumpLiveTable(scope, table, first.format, dir))

@@ -4,7 +4,7 @@
  */
 import type { LostDependents } from '../../contract/results.ts'
 import { doubleQuote } from '../../core/shell.ts'
-import { queryColumn, queryRows } from '../../postgres/connection/client.ts'
+import { queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import type { TocEntry } from '../../postgres/backup/dump-toc.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { dumpSchema, type SchemaDumpOptions } from './ddl.ts'

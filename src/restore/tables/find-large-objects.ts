@@ -1,7 +1,7 @@
 /** Finds the large objects that restored rows refer to, and compares them with the live database, which it only reads. */
 import { plural } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { type Client, queryColumn, queryRows } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import { COLUMN_ELEMENTS_SQL, LARGE_OBJECT_COLUMNS_SQL } from '../../postgres/restore/column-types.ts'
 import { type TableRestoreSessions, withoutUserCode } from '../../postgres/restore/restore-sessions.ts'
 

@@ -3,7 +3,7 @@
  * the backup.
  */
 import pg from 'pg'
-import { type Client, queryColumn, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryValue } from '../../postgres/restore/session-queries.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { runAsOwner } from '../../postgres/privileges/run-as-owner.ts'
 import type { TableInfo } from './table-info.ts'

@@ -1,7 +1,7 @@
 /** Copies the privileges of tables, views, sequences and routines from the restored instance to the live database. */
 import { messageOf } from '../../core/errors.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 
 /** SQL expression for the role of a row `a` of `aclexplode`. */
 export const GRANTEE_SQL = `case a.grantee when 0 then 'public' else a.grantee::regrole::text end`

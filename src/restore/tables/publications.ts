@@ -6,7 +6,7 @@
  */
 import { errors } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
-import { type Client, queryRow, queryRows, queryValue } from '../../postgres/connection/client.ts'
+import { type Client, queryRow, queryRows, queryValue } from '../../postgres/restore/session-queries.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import type { TableInfo } from './table-info.ts'

@@ -4,7 +4,7 @@
  */
 import { plural } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { queryColumn, queryRows, queryValue } from '../../postgres/connection/client.ts'
+import { queryColumn, queryRows, queryValue } from '../../postgres/restore/session-queries.ts'
 import { withTablesOnly } from '../../postgres/connection/session-settings.ts'
 import { type TableRestoreSessions, transferRows } from '../../postgres/restore/restore-sessions.ts'
 import { getTypeFamily, PARTS_WITH_USER_CODE_SQL } from './choose-strategy.ts'

@@ -9,7 +9,7 @@
 import { plural } from '../../core/format.ts'
 import { formatRevertOptions, quoteShellArg } from '../../core/shell.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { type Client, queryRows } from '../../postgres/connection/client.ts'
+import { type Client, queryRows } from '../../postgres/restore/session-queries.ts'
 import {
   buildRowTextSql,
   countRows,

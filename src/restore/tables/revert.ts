@@ -5,7 +5,7 @@
 import { errors } from '../../core/errors.ts'
 import { plural, printable } from '../../core/format.ts'
 import { parseQualifiedName, unquoteIdentifier, unquoteKeywords } from '../../core/sql-lexer.ts'
-import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { buildRowTextSql, countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { findMergeProblem, type MergePlan } from './choose-strategy.ts'
 import { buildDigestSql, listSearchableColumns, readLiveRows } from './compare-rows.ts'
@@ -123,7 +123,7 @@ export async function planRevert(live: Client, table: TableInfo, revert: Reverte
 
 /** Loads the saved values into the restored session. Returns a FROM clause with the alias `t`. */
 export const loadRevert = async (restored: Client, table: TableInfo, revert: SavedRevert): Promise<string> =>
-  `${await loadRows(restored, revert.path, formatColumnDefinitions(listSavedColumns(table, revert)))} t`
+  `${await loadRows(restored, revert.path, formatColumnDefinitions(listSavedColumns(table, revert)), table.name)} t`
 
 /**
  * Compares the saved values with the live table.

@@ -3,9 +3,10 @@ import { createReadStream, createWriteStream } from 'node:fs'
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { pipeline } from 'node:stream/promises'
-import { from as copyFrom, to as copyTo } from 'pg-copy-streams'
-import type { Client } from '../../postgres/connection/client.ts'
+import { to as copyTo } from 'pg-copy-streams'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { generateTempName } from '../../postgres/restore/restore-sessions.ts'
+import { copyIntoRestored, isSafeToWrite } from '../../postgres/restore/write-restored.ts'
 
 /**
  * Creates a temporary table in the restored instance, and returns its name. The transaction stays open, because an
@@ -33,10 +34,22 @@ export async function saveRows(client: Client, source: string, dir: string, form
   return path
 }
 
-/** Loads a file of {@link saveRows} into a new temporary table with these column definitions, and returns its name. */
-export async function loadRows(restored: Client, path: string, columns: string): Promise<string> {
-  const table = await createTempTable(restored, `(${columns})`)
-  await pipeline(createReadStream(path), restored.query(copyFrom(`copy ${table} from stdin`)))
-  await restored.query(`analyze ${table}`)
+/**
+ * Loads a file of {@link saveRows} into a new temporary table with these column definitions, and returns its name.
+ *
+ * @param ownerOf - The table from which the types of the columns come. Its owner runs the checks of their domains.
+ */
+export async function loadRows(restored: Client, path: string, definitions: string, ownerOf?: string): Promise<string> {
+  const table = await createTempTable(restored, `(${definitions})`)
+  const columnsSql =
+    'select quote_ident(attname) from pg_attribute where attrelid = $1::regclass and attnum > 0 order by attnum'
+  const columns = await queryColumn(restored, columnsSql, table)
+  await copyIntoRestored(restored, { table, ownerOf: ownerOf ?? table, columns, text: createReadStream(path) })
+  await analyzeTempTable(restored, table)
   return table
+}
+
+/** Analyzes a temporary table, unless that could run code as its owner, the superuser: a range type has such a function. */
+export async function analyzeTempTable(restored: Client, table: string): Promise<void> {
+  if (await isSafeToWrite(restored, table)) await restored.query(`analyze ${table}`)
 }

@@ -1,6 +1,6 @@
 /** Reads a few of the rows that a copy-back would write, for its preview. */
 import { printable } from '../../core/format.ts'
-import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { withoutUserCode } from '../../postgres/restore/restore-sessions.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
 import type { TableInfo } from './table-info.ts'

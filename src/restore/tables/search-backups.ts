@@ -4,7 +4,7 @@ import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { formatRowCount, plural, printable } from '../../core/format.ts'
 import type { TableState } from '../../core/points/table-history.ts'
 import type { ReadablePoint } from '../../postgres/dump/stored-rows.ts'
-import type { Client } from '../../postgres/connection/client.ts'
+import type { Client } from '../../postgres/restore/session-queries.ts'
 import {
   buildRowTextSql,
   countRows,

@@ -5,10 +5,10 @@
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
-import { queryColumn, queryRows } from '../../postgres/connection/client.ts'
+import { queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
-import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import { type TableRestoreSessions, withoutUserCode } from '../../postgres/restore/restore-sessions.ts'
 import { findSequencePosition } from './referrers.ts'
 import type { TableInfo } from './table-info.ts'
 
@@ -67,8 +67,8 @@ async function isOnlyLoggedAhead(
   if (!current || !columns.every(({ isNumber }) => isNumber)) return false
   for (const { table, column } of columns) {
     const isAhead = `t.${quoteIdentifier(column)} ${current.isAscending ? '>' : '<'} $1::int8`
-    if ((await queryRows(restored, `select from ${table} t where ${isAhead} limit 1`, current.value)).length > 0)
-      return false
+    const sql = `select from ${table} t where ${isAhead} limit 1`
+    if ((await withoutUserCode(restored, () => queryRows(restored, sql, current.value))).length > 0) return false
   }
   return true
 }

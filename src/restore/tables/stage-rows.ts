@@ -4,7 +4,7 @@
  */
 import { errors } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
-import { queryColumn } from '../../postgres/connection/client.ts'
+import { queryColumn } from '../../postgres/restore/session-queries.ts'
 import { readTablespaceFreeSpace } from '../../postgres/server/server-space.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { findPartitionChanges, type PartitionChanges } from './changed-partitions.ts'

@@ -1,5 +1,5 @@
 /** Reads the description of a table from the system catalogs of the restored instance or the live database. */
-import { type Client, queryColumn, queryRow } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryRow } from '../../postgres/restore/session-queries.ts'
 import { FIRST_USER_OID } from '../../postgres/restore/dependencies.ts'
 import { USER_SEARCH_PATH } from '../../postgres/connection/session-settings.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'

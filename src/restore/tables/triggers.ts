@@ -5,7 +5,7 @@
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
-import { type Client, queryColumn } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
 import { TRIGGER_EVENTS, type TriggerEvent } from './table-info.ts'
 

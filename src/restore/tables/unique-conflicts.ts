@@ -1,6 +1,6 @@
 /** Predicts which missing rows would duplicate a live row that has another key. Only reads the live database. */
 import { plural } from '../../core/format.ts'
-import { queryColumn, queryRows } from '../../postgres/connection/client.ts'
+import { queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import { buildRowTextSql, countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { INTO_HINT, type MergePlan } from './choose-strategy.ts'
 import { buildDigestSql, hasPlainEquality, listStoredColumns, readLiveRows } from './compare-rows.ts'

@@ -5,7 +5,7 @@
 import pg from 'pg'
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
-import { type Client, queryColumn, queryRows } from '../../postgres/connection/client.ts'
+import { type Client, queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import { type TableRestoreSessions, withoutUserCode } from '../../postgres/restore/restore-sessions.ts'
 import { isSafeExpressionSql } from '../../postgres/privileges/user-code.ts'
 import { findTypeChanges } from './changed-types.ts'

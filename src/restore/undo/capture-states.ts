@@ -13,7 +13,8 @@ import type { CommitReplayRequest } from '../../driver-kit/capabilities.ts'
 import { createMarkedDir } from '../../driver-kit/scratch-dir.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { readTableFiles } from '../../postgres/backup/table-files.ts'
-import { type Client, queryValue, withDatabase } from '../../postgres/connection/client.ts'
+import { withDatabase } from '../../postgres/connection/conninfo.ts'
+import { type Client, queryValue } from '../../postgres/restore/session-queries.ts'
 import { withRestoredSession } from '../../postgres/restore/restore-sessions.ts'
 import { chooseRecoveryPoint, listChoiceWarnings } from '../choose-point.ts'
 import { isOfCluster } from '../history/recovery-history.ts'
@@ -141,12 +142,14 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
   }
 
   const readBefore: CommitReplayRequest['readBefore'] = async (paused, promoteCopy) => {
-    name = await queryValue(paused, 'select d.datname::text from pg_database d where d.oid = $1', plan.oid)
+    const ask = <T>(sql: string) =>
+      withRestoredSession(paused, job.signal, (restored) => queryValue<T>(restored, sql, plan.oid))
+    name = await ask<string>('select d.datname::text from pg_database d where d.oid = $1')
     if (!name)
       throw errors.notFound(`The server had no database ${plan.source} at ${plan.time}`, { object: plan.source })
 
     // pg_dump would wait for ever for a table that DDL has locked, and a paused instance cannot rename a table.
-    let copy = (await queryValue<boolean>(paused, HAS_LOCKS_SQL, plan.oid)) ? await promoteCopy() : undefined
+    let copy = (await ask<boolean>(HAS_LOCKS_SQL)) ? await promoteCopy() : undefined
     const files = await withSession(copy ?? paused, readTableFiles)
     renames = listRenames(files, found.liveTables, request.tables, (file) => hasChangedFile(transaction, file))
     if (renames.length > 0) copy ??= await promoteCopy()

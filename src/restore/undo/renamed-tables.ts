@@ -1,7 +1,7 @@
 /** Renames the tables of a replayed state to their current names, because a repair matches tables by name. */
 import type { TableFiles } from '../../core/records/table-activity.ts'
 import { parseQualifiedName } from '../../core/sql-lexer.ts'
-import type { Client } from '../../postgres/connection/client.ts'
+import type { Client } from '../../postgres/restore/session-queries.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { listTableParts } from './searched-tables.ts'
 

@@ -15,7 +15,7 @@ import type { WalRecordReader } from '../../driver-kit/capabilities.ts'
 import { removeAbandonedDirs, removeMarkedDir } from '../../driver-kit/scratch-dir.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { readHistory } from '../../monitoring/status/read-history.ts'
-import { withClient } from '../../postgres/connection/client.ts'
+import { withLiveSession } from '../../postgres/restore/restore-sessions.ts'
 import { toWalXid } from '../../postgres/replication/wal-files.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
 import { describeWindowEnd } from '../history/choose-route.ts'
@@ -133,7 +133,7 @@ async function probeCatalog(job: ReplayJob, source: string, window: HistoryWindo
   const { state, systemId = window.systemId } = await probeDatabase(job, source)
   if (state !== 'exists' || systemId !== window.systemId) return undefined
   const signal = AbortSignal.any([job.signal, AbortSignal.timeout(LIVE_TIMEOUT_MS)])
-  const read = async () => withClient(await job.services.liveConnection(source), { signal }, readLiveCatalog)
+  const read = async () => withLiveSession(await job.services.liveConnection(source), signal, readLiveCatalog)
   return read().catch(() => undefined)
 }
 

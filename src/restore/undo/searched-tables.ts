@@ -4,7 +4,7 @@ import { matchTables } from '../../core/points/table-history.ts'
 import type { TableFiles } from '../../core/records/table-activity.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { readTableFiles } from '../../postgres/backup/table-files.ts'
-import { type Client, queryRow } from '../../postgres/connection/client.ts'
+import { type Client, queryRow } from '../../postgres/restore/session-queries.ts'
 import type { TableFamily } from './propose-candidates.ts'
 import type { WalTransaction } from './read-transactions.ts'
 

@@ -14,7 +14,9 @@ import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
 import type { RepositoryDriver } from '../../monitoring/status/opened-services.ts'
 import { UNLOGGED_TABLES_SQL } from '../../postgres/backup/table-selection.ts'
-import { parseConnection, queryColumn, queryRows, withDatabase } from '../../postgres/connection/client.ts'
+import { parseConnection, withDatabase } from '../../postgres/connection/conninfo.ts'
+import { withRestoredSession } from '../../postgres/restore/restore-sessions.ts'
+import { queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import type { StagedBackup } from '../../repository/catalog/pending-backup.ts'
@@ -115,16 +117,17 @@ const FIND_DATABASE_SQL = `select d.datname::text as name, d.oid, d.datconnlimit
   from pg_database d where d.datname = $1 or d.oid = $2 order by d.datname = $1 desc`
 
 /** Returns the database of a plan in a replayed server, also if it has another name there, or is being dropped. */
-async function findDatabase({ connection }: ReplayedServer, name: string, { oid }: ReplayPlan) {
-  return (
-    await queryRows<{ name: string; oid: number; isInvalid: boolean }>(connection, FIND_DATABASE_SQL, name, oid)
-  )[0]
+async function findDatabase({ signal }: ReplayJob, { connection }: ReplayedServer, name: string, { oid }: ReplayPlan) {
+  const [found] = await withRestoredSession(connection, signal, (restored) =>
+    queryRows<{ name: string; oid: number; isInvalid: boolean }>(restored, FIND_DATABASE_SQL, name, oid),
+  )
+  return found
 }
 
 /** Returns true if a replayed server has the database of a plan under its name, and no drop of it has begun. */
 export async function hasDatabase(job: ReplayJob, server: ReplayedServer, plan: ReplayPlan): Promise<boolean> {
   const name = await resolveDatabaseName(job, plan)
-  const found = await findDatabase(server, name, plan)
+  const found = await findDatabase(job, server, name, plan)
   return found?.name === name && !found.isInvalid
 }
 
@@ -132,7 +135,7 @@ export async function hasDatabase(job: ReplayJob, server: ReplayedServer, plan: 
 export async function replayDatabase(job: ReplayJob, plan: ReplayPlan): Promise<ReplayedServer> {
   const server = await replayServer(job, plan)
   if (plan.isDropped || plan.oid === undefined) return server
-  const found = await findDatabase(server, await resolveDatabaseName(job, plan), plan)
+  const found = await findDatabase(job, server, await resolveDatabaseName(job, plan), plan)
   return found ? server : replayServer(job, { ...plan, isDropped: true })
 }
 
@@ -165,13 +168,15 @@ export async function dumpDatabase(
   const name =
     plan.name ?? (dump ? readRecordedSource(dump.manifest).database.name : await resolveDatabaseName(job, plan))
 
-  return withOpenDatabase(server, name, plan, async (connection, endsAtDrop) => {
+  return withOpenDatabase(job, server, name, plan, async (connection, endsAtDrop) => {
     const outcome = { dataTime: findDataTime(server, plan), endsAtDrop: endsAtDrop || undefined }
     const driver = openSource(await loadDriver(config), { source, config, connection, secret: resolveSecret })
     const { versions } = await driver.preflight(job)
-    const unlogged = await queryColumn(connection, UNLOGGED_TABLES_SQL)
+    const unlogged = await withRestoredSession(connection, job.signal, (restored) =>
+      queryColumn(restored, UNLOGGED_TABLES_SQL),
+    )
     const copied =
-      fillsUnlogged && dump ? await copyUnloggedRows({ ...job, driver, dump, connection }, unlogged) : undefined
+      fillsUnlogged && dump ? await copyUnloggedRows({ dump, connection, signal: job.signal }, unlogged) : undefined
 
     // The instance runs with other settings than the server did. The newer of the two backups has recorded those.
     const isDumpNewer = dump && Date.parse(dump.manifest.createdAt) > Date.parse(server.base.manifest.createdAt)
@@ -203,12 +208,13 @@ function findDataTime({ endedAt, endsAtDrop }: ReplayedServer, { stopTime, compl
 
 /** Makes the database accept connections under `name` while `use` runs. `endsAtDrop` is true if its drop had begun. */
 async function withOpenDatabase<T>(
+  job: ReplayJob,
   server: ReplayedServer,
   name: string,
   plan: ReplayPlan,
   use: (connection: string, endsAtDrop: boolean) => Promise<T>,
 ): Promise<T> {
-  const found = await findDatabase(server, name, plan)
+  const found = await findDatabase(job, server, name, plan)
   // A drop discards the changed pages on the server, but not in a replay. So the data is whole, unless the base backup
   // was taken after the drop began. The plan avoids such a backup only if that lists its databases.
   const isWhole = server.endsAtDrop || (plan.oid !== undefined && server.base.manifest.consistency.databaseOids)
@@ -219,7 +225,9 @@ async function withOpenDatabase<T>(
     })
 
   const run = (sql: string, ...values: unknown[]) =>
-    queryRows(withDatabase(server.connection, 'template1'), sql, ...values)
+    withRestoredSession(withDatabase(server.connection, 'template1'), job.signal, (restored) =>
+      restored.query(sql, values),
+    )
   const rename = async (from: string, to: string) =>
     from === to || run(`alter database ${quoteIdentifier(from)} rename to ${quoteIdentifier(to)}`)
   if (found.isInvalid) await run('update pg_database set datconnlimit = -1 where oid = $1', found.oid)

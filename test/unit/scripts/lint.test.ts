@@ -72,6 +72,7 @@ describe('import rules', () => {
     ['workflows/backup.ts', '../activities/backup.ts'],
     ['workflows/backup.ts', '../src/drivers/driver.ts'],
     ['workflows/lib/saga.ts', 'node:fs'],
+    ['src/restore/wal/unlogged-rows.ts', '../../postgres/connection/client.ts'],
     ['workflows/backup.ts', '@temporalio/client'],
     ['src/core/format.ts', '../util/process/run.ts'],
     ['src/core/format.ts', 'node:crypto'],

@@ -1,5 +1,5 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
-import { errors, messageOf } from '../../../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../../core/errors.ts'
 import type { Manifest } from '../../../core/records/schemas.ts'
 import type { Warning } from '../../../core/warnings.ts'
 import { type Client, withClient } from '../../../postgres/connection/client.ts'
@@ -38,16 +38,20 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
   const { config, manifest, stopAt } = job
   const sequence = stopAt ? requireTargetSequence(stopAt) : job.options.sequence
   if (sequence !== undefined) requireRewindable(config.events, manifest, sequence)
-  // The option `tables` is dropped, because an event store is always restored with all its rows.
-  const restored = await restoreDatabase({ ...job, options: { jobs: job.options.jobs } })
+  const restored = await restoreDatabase(job, { loadsAllRows: true })
   if (sequence === undefined) return restored
   job.onProgress({ phase: 'rewind' })
-  const warnings = [
-    ...(restored.warnings ?? []),
-    ...(await rewindToEvent(config.events, restored.target.connection, manifest, sequence)),
-  ]
+  const target = { ...restored.target }
+  const rewind = (role?: string) => rewindToEvent(config.events, target.connection, manifest, sequence, role)
+  const rewindWarnings = await rewind('holdfast_rewind').catch((error: unknown) => {
+    if (!hasErrorCode(error, 'SOURCE_UNFIT') || !error.details['hasNoSafeWriter']) throw error
+    target.isUntrusted = true
+    return rewind()
+  })
+  const warnings = [...(restored.warnings ?? []), ...rewindWarnings]
   return {
     ...restored,
+    target,
     stoppedAt: { sequence: String(sequence), paused: false },
     notes: describeRewind(config.events, manifest, sequence),
     warnings: warnings.length > 0 ? warnings : undefined,

@@ -36,6 +36,7 @@ export async function findOwnerForLogin({ connection, tables, role }: TableWrite
       `Cannot change ${tables.join(', ')}: their definitions may run user-defined code as the role ${user}`,
       {
         object: tables.join(', '),
+        details: { hasNoSafeWriter: true },
         next: 'give these tables one owner without superuser rights, and restore as that role or a superuser. Or restore the whole recovery point without a target event',
       },
     )
