@@ -92,7 +92,7 @@ export async function restoreToNewInstance(
     const { connection, database, connect, isUntrusted } = target
     const compared = isUntrusted ? undefined : (replay?.tables ?? tables)
     const dataTime = replay
-      ? (replay.target.time ?? stoppedAt?.time)
+      ? ((restored.stoppedEarly ? undefined : replay.target.time) ?? stoppedAt?.time)
       : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
     const recoveryPoint = states ? `the state before transaction ${states.candidate.xid}` : id
     const origin = { source, recoveryPoint, dataTime }

@@ -152,6 +152,12 @@ export interface ArchiveReader {
   fetch(segment: string, to: string): Promise<boolean>
 }
 
+/**
+ * The resource managers whose records may be listed. Of these records, only PREPARE has a user's text. Others, such as
+ * XLOG and LogicalMessage, print text whose end cannot be found.
+ */
+export type ResourceManager = 'Database' | 'Heap' | 'Heap2' | 'Standby' | 'Storage' | 'Transaction'
+
 /** Unbroken WAL of one timeline and its ancestors. `first` and `last` are the numbers of its segments. */
 export interface WalRecordReader {
   segmentBytes: number
@@ -159,13 +165,13 @@ export interface WalRecordReader {
   last: number
   nameOf(segment: number): string
   /**
-   * Passes the lines of pg_waldump for the records that start in these segments, in order. Lines of other resource
-   * managers may be among them. Returns false if a segment is missing, and throws INTEGRITY if it is unreadable. The
-   * earlier segments `next` are downloaded meanwhile.
+   * Passes the lines of pg_waldump for the records that start in these segments. The records of each manager are in
+   * order, and a commit follows its changes. Returns false if a segment is missing, and throws INTEGRITY if it is
+   * unreadable. The earlier segments `next` are downloaded meanwhile.
    */
   readRecords(
     segments: { first: number; last: number; next?: { first: number; last: number } },
-    managers: readonly string[],
+    managers: readonly ResourceManager[],
     onLines: (lines: string[]) => Promise<void> | void,
   ): Promise<boolean>
 }

@@ -227,6 +227,8 @@ export interface StageResult<Staged> {
   bytes: number
   /** A driver-specific value that identifies the staged data. Holdfast passes this value to `commit`. */
   staged: Staged
+  /** The time (ISO 8601) up to which the staged data has every write, if that is before the requested time. */
+  dataTime?: string
   notes?: string[]
   warnings?: Warning[]
 }

@@ -296,8 +296,11 @@ export interface RestoreOutput {
   target: RestoredInstance
   /** The position at which WAL replay stopped. Set only by engines that replay WAL. */
   stoppedAt?: ReplayEnd
-  /** The reason why replay stopped before its target time, as `acceptsEarlierEnd` or `beforeDropOf` allow. */
-  stoppedEarly?: 'end-of-wal' | 'drop'
+  /**
+   * The reason why replay stopped before its target time, as `acceptsEarlierEnd` or `beforeDropOf` allow.
+   * With `clock-jump`, stored commits from before the target follow a later one, and a warning says so.
+   */
+  stoppedEarly?: 'end-of-wal' | 'drop' | 'clock-jump'
   bytes: number
   /** Information for the operator. */
   notes?: string[]

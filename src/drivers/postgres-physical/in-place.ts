@@ -203,67 +203,73 @@ async function requireSameMajorVersion(dataDir: string, { source, id, versions }
 async function stage(engine: PhysicalEngine, job: InPlaceJob) {
   const cluster = await inspectLiveCluster(job)
   const { osUser } = cluster
-  const { warnings, ...staged } = await stageDirectory(toSwapTarget(cluster, job.manifest.id), job, async (dir) => {
-    const target = await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
-    // The server reads all of its directory after a crash. A new volume belongs to root.
-    if (cluster.mountPoint) for (const path of [cluster.dataDir, dirname(dir)]) await giveToPostgres(path, osUser)
-    const backup = await engine.openBackup(job, true)
-    const restored = await restoreAndReplay({ ...job, dir, stopAt: target.stagingTarget }, backup)
-    const { dataDir: path, workDir } = restored.dirs
-    await requireVerified(job, restored.target)
-    const needsHold = await inspectSubscriptions(
-      { ...restored.target, dataDir: path },
-      target.liveRecovery && job.connection,
-    )
-    await stopInstance({ dataDir: path })
-    await giveTreeToPostgres(dir, osUser)
+  const { warnings, earlyEnd, ...staged } = await stageDirectory(
+    toSwapTarget(cluster, job.manifest.id),
+    job,
+    async (dir) => {
+      const target = await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
+      // The server reads all of its directory after a crash. A new volume belongs to root.
+      if (cluster.mountPoint) for (const path of [cluster.dataDir, dirname(dir)]) await giveToPostgres(path, osUser)
+      const backup = await engine.openBackup(job, true)
+      const restored = await restoreAndReplay({ ...job, dir, stopAt: target.stagingTarget }, backup)
+      const { dataDir: path, workDir } = restored.dirs
+      await requireVerified(job, restored.target)
+      const needsHold = await inspectSubscriptions(
+        { ...restored.target, dataDir: path },
+        target.liveRecovery && job.connection,
+      )
+      await stopInstance({ dataDir: path })
+      await giveTreeToPostgres(dir, osUser)
 
-    // A server that the operator starts later cannot get its WAL from the worker.
-    const ownCommand = !cluster.service && backup.restoreCommand?.({ dataDir: cluster.dataDir, workDir })
-    const restoreCommand = ownCommand
-      ? restored.guard(buildStrictRestoreCommand(ownCommand, restored.bundledWalDir), { mayLackNode: true })
-      : LIVE_RESTORE_COMMAND
-    await installWalExchange(path, osUser)
-    const version = job.manifest.versions['postgresql']
-    await configureStagedCluster(dir, { osUser, version }, target.liveRecovery ?? restored.recovery, restoreCommand)
-    const fileNotes = await describeSiteFiles(cluster.dataDir, path)
-    if (await hasCluster(cluster.dataDir)) await keepSiteFiles(cluster.dataDir, path, osUser, { skipLarge: true })
+      // A server that the operator starts later cannot get its WAL from the worker.
+      const ownCommand = !cluster.service && backup.restoreCommand?.({ dataDir: cluster.dataDir, workDir })
+      const restoreCommand = ownCommand
+        ? restored.guard(buildStrictRestoreCommand(ownCommand, restored.bundledWalDir), { mayLackNode: true })
+        : LIVE_RESTORE_COMMAND
+      await installWalExchange(path, osUser)
+      const version = job.manifest.versions['postgresql']
+      await configureStagedCluster(dir, { osUser, version }, target.liveRecovery ?? restored.recovery, restoreCommand)
+      const fileNotes = await describeSiteFiles(cluster.dataDir, path)
+      if (await hasCluster(cluster.dataDir)) await keepSiteFiles(cluster.dataDir, path, osUser, { skipLarge: true })
 
-    const serverState = await readServerState(cluster.dataDir)
-    const runTrial = async () => {
-      job.onProgress({ phase: 'trial start' })
-      const serveWal = createLiveWalServer(job, backup.archive, dir)
-      return requireStartable({ cluster, target, signal: job.signal }, dir, {
-        serveWal,
-        isSiteVisible: serverState !== 'hidden',
-      })
-    }
-    const warnings = job.config.trialStart ? await runTrial() : []
-    // The trial leaves its last segments behind. A streamed one may be incomplete, and would hide later commits.
-    await removeWalExchange(path)
-    await installWalExchange(path, osUser)
+      const serverState = await readServerState(cluster.dataDir)
+      const runTrial = async () => {
+        job.onProgress({ phase: 'trial start' })
+        const serveWal = createLiveWalServer(job, backup.archive, dir)
+        return requireStartable({ cluster, target, signal: job.signal }, dir, {
+          serveWal,
+          isSiteVisible: serverState !== 'hidden',
+        })
+      }
+      const warnings = job.config.trialStart ? await runTrial() : []
+      // The trial leaves its last segments behind. A streamed one may be incomplete, and would hide later commits.
+      await removeWalExchange(path)
+      await installWalExchange(path, osUser)
 
-    const holdsSubscriptions = await needsHold()
-    if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
-    const { links, notes } = await stageLinks(cluster.dataDir, path, job.signal)
-    const stoppedAt = { lsn: restored.stoppedAt.lsn, timeline: restored.stoppedAt.timeline }
-    const isServerLocal = serverState === 'local' || cluster.patroniNodes !== undefined
-    return {
-      path,
-      target,
-      stoppedAt,
-      links,
-      holdsSubscriptions,
-      isServerLocal,
-      notes: [...fileNotes, ...notes],
-      warnings,
-    }
-  })
+      const holdsSubscriptions = await needsHold()
+      if (holdsSubscriptions) await addSubscriptionHold(path, osUser)
+      const { links, notes } = await stageLinks(cluster.dataDir, path, job.signal)
+      const stoppedAt = { lsn: restored.stoppedAt.lsn, timeline: restored.stoppedAt.timeline }
+      const isServerLocal = serverState === 'local' || cluster.patroniNodes !== undefined
+      return {
+        path,
+        target,
+        stoppedAt,
+        links,
+        holdsSubscriptions,
+        isServerLocal,
+        notes: [...fileNotes, ...notes],
+        warnings: [...restored.stopWarnings, ...toWarnings('not-checked', ...warnings)],
+        earlyEnd: restored.stoppedEarly && { dataTime: restored.stoppedAt.time ?? job.manifest.consistency.time },
+      }
+    },
+  )
   return {
     database: cluster.dataDir,
     bytes: job.manifest.sizeBytes,
     staged,
-    warnings: warnings.length > 0 ? toWarnings('not-checked', ...warnings) : undefined,
+    ...earlyEnd,
+    warnings: warnings.length > 0 ? warnings : undefined,
   }
 }
 

@@ -79,19 +79,27 @@ const CONTINUATION = /\n[ \t]+|\n.*?\] (?=DETAIL:|HINT:|CONTEXT:)/g
 /** Matches the errors that end only a session, such as Holdfast's own attempts to connect while the server starts. */
 const REFUSED_CONNECTION =
   /FATAL: +(the database system is|terminating connection|(role|database) ".*" (does not exist|is not))/
+/** Captures the message of a line whose severity is LOG. The output of a program can precede it on the same line. */
+const LOG_MESSAGE = /^(?:(?!\] [A-Z]+: {2}).)*\] LOG: +(?:00000: )?(.*)/
 const BAD_RECORD =
   /LOG: +((?:invalid (?:record|magic|resource|contrecord|info)|incorrect resource manager|record with|unexpected pageaddr).*)/
 
 function parseLogLine(log: ReplayLog, line: string): void {
   const found = (pattern: RegExp) => pattern.exec(line)?.[1]
-  log.stopping = found(/recovery stopping (.*)$/) ?? log.stopping
-  log.redoDone = found(/redo done at ([0-9A-F]+\/[0-9A-F]+)/) ?? log.redoDone
-  log.lastCommit = found(/last completed transaction was at log time (.*)$/) ?? log.lastCommit
-  log.lastRestored = found(/restored log file "([0-9A-F]{24})"/) ?? log.lastRestored
-  if (/restored log file "[0-9A-F]{24}"/.test(line)) log.restored += 1
+
+  // A message can quote a user's text, so positions and times count only at its start.
+  const message = LOG_MESSAGE.exec(line)?.[1] ?? ''
+  const stated = (pattern: RegExp) => pattern.exec(message)?.[1]
+  const restored = stated(/^restored log file "([0-9A-F]{24})"/)
+  log.stopping = stated(/^recovery stopping (.*)/) ?? log.stopping
+  log.redoDone = stated(/^redo done at ([0-9A-F]+\/[0-9A-F]+)/) ?? log.redoDone
+  log.lastCommit = stated(/^last completed transaction was at log time (.*)/) ?? log.lastCommit
+  log.lastRestored = restored ?? log.lastRestored
+  if (restored) log.restored += 1
+  if (/^archive recovery complete/.test(message)) log.promoted = true
+
   if (/recovery ended before configured recovery target was reached/.test(line)) log.endedEarly = true
   if (/requested recovery stop point is before consistent recovery point/.test(line)) log.beforeConsistency = true
-  if (/archive recovery complete/.test(line)) log.promoted = true
   log.fetchError = found(/(ERROR: \[\d+\].*|^ERROR: .*|^(?:cp|mv): .*)/) ?? log.fetchError
   log.badRecord = found(BAD_RECORD) ?? log.badRecord
   if (!REFUSED_CONNECTION.test(line))

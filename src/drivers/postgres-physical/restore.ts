@@ -89,11 +89,12 @@ export const STOP_FILE = 'holdfast-stop.json'
 export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): Promise<RestoreOutput> {
   const stopAt = job.stopAt ?? toWalTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
-  const { target, stoppedAt, stoppedEarly, setup } = await restoreAndReplay(
+  const { target, stoppedAt, stoppedEarly, stopWarnings, setup } = await restoreAndReplay(
     { ...job, stopAt },
     await engine.openBackup(job, stopAt !== undefined),
   )
   const warnings = [
+    ...stopWarnings,
     ...toWarnings('settings', ...setup.warnings),
     ...(await listRestoreWarnings(target.connection)),
     ...(await handOverEventTriggers(target.connection)),
@@ -293,6 +294,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     target,
     stoppedAt,
     stoppedEarly: timeStop?.stoppedEarly,
+    stopWarnings: timeStop?.warning ? [timeStop.warning] : [],
     dirs,
     recovery,
     bundledWalDir,

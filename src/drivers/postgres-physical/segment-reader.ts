@@ -14,9 +14,9 @@ import {
   type WalArchiveListing,
 } from '../../core/wal/lsns.ts'
 import type { PitrBase } from '../../core/wal/pitr-plan.ts'
-import type { WalRecordReader } from '../../driver-kit/capabilities.ts'
+import type { ResourceManager, WalRecordReader } from '../../driver-kit/capabilities.ts'
 import { giveToPostgres, makePostgresFolder } from '../../postgres/instance/isolated-instance.ts'
-import { parseRecord, readLineBatches, resourceManagerFilters } from '../../postgres/replication/waldump.ts'
+import { parseRecord, planWaldumpRuns } from '../../postgres/replication/waldump.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { requireProgram } from '../../util/process/command.ts'
 import { startChain } from '../../util/process/pipeline.ts'
@@ -139,23 +139,23 @@ async function readContinuationBytes(file: string): Promise<number> {
  */
 async function* dumpRecords(
   { walDir, binDir, timeline, signal }: ArchivedWal,
-  managers: readonly string[],
+  managers: readonly ResourceManager[],
   files: Map<string, string>,
   { start, end }: { start: bigint; end: bigint },
 ): AsyncGenerator<string[]> {
   const links = `${await realpath(walDir)}-links`
   const program = await realpath(requireProgram({ program: join(binDir, 'pg_waldump') }))
   const range = ['-p', links, '-t', String(timeline), '-s', formatLsn(start), '-e', formatLsn(end)]
-  const args = [...(await resourceManagerFilters(program, managers)), ...range]
   await mkdir(links)
   try {
     for (const [name, file] of files) await link(file, join(links, name))
-    const command = await sandboxedReader({ program, args, env: { TZ: 'UTC', LC_ALL: 'C' } }, links)
-    const chain = startChain([command], { signal })
-    try {
-      yield* readLineBatches(chain.stdout)
-    } finally {
-      await chain.stop()
+    for (const { args, env, readLines } of await planWaldumpRuns(program, managers)) {
+      const chain = startChain([await sandboxedReader({ program, args: [...args, ...range], env }, links)], { signal })
+      try {
+        yield* readLines(chain.stdout)
+      } finally {
+        await chain.stop()
+      }
     }
   } finally {
     await rm(links, { recursive: true })

@@ -7,23 +7,26 @@
  * records establish when the preceding WAL was written.
  */
 import { errors } from '../../core/errors.ts'
+import { plural } from '../../core/format.ts'
 import { formatLsn, parseLsn, segmentNumberAt } from '../../core/wal/lsns.ts'
+import type { Warning } from '../../core/warnings.ts'
+import type { ResourceManager } from '../../driver-kit/capabilities.ts'
 import type { ReplayStopTarget, RestoreOutput } from '../../driver-kit/job.ts'
+import {
+  parseDatabaseDrop,
+  parseRecord,
+  parseTransactionRecord,
+  type TransactionRecord,
+  type WalRecord,
+} from '../../postgres/replication/waldump.ts'
 import { type ArchivedWal, openSegmentReader } from './segment-reader.ts'
-
-/**
- * A commit, abort or prepare record. `lsn` is its start, and `time` is ISO 8601 in UTC with six decimals, so it sorts
- * as text.
- */
-interface TransactionRecord {
-  lsn: bigint
-  time: string
-}
 
 /** Where replay stops for a target time. The record that starts at `lsn` is replayed only with `isInclusive`. */
 export interface TimeStop extends Pick<RestoreOutput, 'stoppedEarly'> {
   lsn: string
   isInclusive?: boolean
+  /** Set if `stoppedEarly` is `clock-jump`. */
+  warning?: Warning
 }
 
 /**
@@ -53,7 +56,7 @@ export async function findTimeStop(search: ArchivedWal, target: ReplayStopTarget
 
 async function findLastTransaction(
   search: ArchivedWal,
-  { nameOf, listRecords }: Awaited<ReturnType<typeof openSegmentScanner>>,
+  { nameOf, listRecords, listKnownFrom }: Awaited<ReturnType<typeof openSegmentScanner>>,
   { time: target = '', acceptsEarlierEnd }: ReplayStopTarget,
 ): Promise<TimeStop> {
   const { listing } = search
@@ -88,10 +91,17 @@ async function findLastTransaction(
     last = (next < 0 ? records?.at(-1) : records?.[next - 1]) ?? last
     if (next < 0) continue
 
-    const stoppedEarly = records ? undefined : 'end-of-wal'
-    if (!last || last.lsn < parseLsn(backupEnd)) return { lsn: backupEnd, stoppedEarly }
-    // An exclusive target needs a further record, which may not follow the last transaction of the archive.
-    return records ? { lsn: formatLsn(last.lsn + 1n) } : { lsn: formatLsn(last.lsn), isInclusive: true, stoppedEarly }
+    const replayed = last && last.lsn >= parseLsn(backupEnd) ? last.lsn : undefined
+    if (!records) {
+      // An exclusive target needs a further record, which may not follow the last transaction of the archive.
+      const end = replayed === undefined ? { lsn: backupEnd } : { lsn: formatLsn(replayed), isInclusive: true }
+      return { ...end, stoppedEarly: 'end-of-wal' }
+    }
+
+    // The search has assumed that the times ascend.
+    const lsn = replayed === undefined ? backupEnd : formatLsn(replayed + 1n)
+    const warning = warnOfSkippedCommits(listKnownFrom(parseLsn(lsn)), time)
+    return warning ? { lsn, stoppedEarly: 'clock-jump', warning } : { lsn }
   }
 }
 
@@ -110,43 +120,62 @@ const notReachedError = (target: string, missing: string, last: TransactionRecor
     },
   )
 
-const TRANSACTION_RECORD =
-  /^rmgr: Transaction .*? lsn: (\w+\/\w+), prev \S+ desc: (?:(?:COMMIT|ABORT)(?:_PREPARED \d+:)?|PREPARE gid .*:) (\d{4}-\d\d-\d\d) ([\d:]{8}\.\d{6}) UTC/gm
+/** Concurrent transactions write their records in a slightly different order than they read the clock. */
+const MAX_REORDERING_MS = 1000
 
-const DROP_RECORD = /^rmgr: Database .*? lsn: (\w+\/\w+), prev \S+ desc: DROP dir \d+\/(\d+)/gm
+/**
+ * Returns a warning if commits with a time up to the target follow the stop, because the server's clock has jumped.
+ *
+ * @param later - Transaction records in the order of the WAL, from the first that is not replayed.
+ * @param time - The target, in the format of the records.
+ */
+export function warnOfSkippedCommits(later: readonly TransactionRecord[], time: string): Warning | undefined {
+  let newest = ''
+  let needed = ''
+  let count = 0
+  for (const record of later) {
+    if (record.time > newest) newest = record.time
+    if (!record.isCommit || record.time > time || Date.parse(newest) - Date.parse(record.time) <= MAX_REORDERING_MS)
+      continue
+    needed = newest
+    count++
+  }
+  if (count === 0) return undefined
+  return {
+    id: 'wal-missing',
+    message: `The recovery lacks at least ${plural(count, 'stored commit')} from before ${time}. They follow a transaction from ${later[0]?.time} in the WAL, so the server's clock must have jumped. To include them, recover with --time ${needed}`,
+  }
+}
 
 /** Returns functions that take the number of a segment in the history of the timeline. */
 async function openSegmentScanner(search: ArchivedWal) {
   const { nameOf, readRecords } = await openSegmentReader(search)
   const scanned = new Map<number, TransactionRecord[] | undefined>()
 
-  /** Returns the records of one resource manager that match `pattern`, whose first group is the LSN. */
-  async function scan(number: number, manager: string, pattern: RegExp) {
+  /** Returns the records of one resource manager that `parse` accepts. */
+  async function scan<T>(number: number, manager: ResourceManager, parse: (record: WalRecord) => T | undefined) {
     search.onProgress({ phase: `search ${nameOf(number)}`, parts: scanned.size })
-    const matches: { lsn: bigint; fields: string[] }[] = []
+    const found: T[] = []
     const isStored = await readRecords({ first: number, last: number }, [manager], (lines) => {
-      for (const [, lsn = '', ...fields] of lines.join('\n').matchAll(pattern))
-        matches.push({ lsn: parseLsn(lsn), fields })
+      for (const record of lines.map(parseRecord)) {
+        const parsed = record && parse(record)
+        if (parsed) found.push(parsed)
+      }
     })
-    return isStored ? matches : undefined
+    return isStored ? found : undefined
   }
 
   /** Returns the transaction records that start in a segment, or undefined if the archive lacks the segment. */
   async function listRecords(number: number): Promise<TransactionRecord[] | undefined> {
-    if (!scanned.has(number)) {
-      const matches = await scan(number, 'Transaction', TRANSACTION_RECORD)
-      scanned.set(
-        number,
-        matches?.map(({ lsn, fields: [day, clock] }) => ({ lsn, time: `${day}T${clock}Z` })),
-      )
-    }
+    if (!scanned.has(number)) scanned.set(number, await scan(number, 'Transaction', parseTransactionRecord))
     return scanned.get(number)
   }
 
+  /** Returns the transaction records from this position on, in the segments that were read so far. */
+  const listKnownFrom = (lsn: bigint): TransactionRecord[] =>
+    [...scanned].sort(([a], [b]) => a - b).flatMap(([, records = []]) => records.filter((record) => record.lsn >= lsn))
+
   /** Returns the records that remove the files of a database, and start in a segment. */
-  async function listDrops(number: number): Promise<{ lsn: bigint; oid: number }[]> {
-    const matches = (await scan(number, 'Database', DROP_RECORD)) ?? []
-    return matches.map(({ lsn, fields: [oid] }) => ({ lsn, oid: Number(oid) }))
-  }
-  return { nameOf, listRecords, listDrops }
+  const listDrops = async (number: number) => (await scan(number, 'Database', parseDatabaseDrop)) ?? []
+  return { nameOf, listRecords, listKnownFrom, listDrops }
 }

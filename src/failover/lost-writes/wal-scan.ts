@@ -10,8 +10,7 @@ import {
   parseCommit,
   parseNextXid,
   parseRecord,
-  readLineBatches,
-  resourceManagerFilters,
+  planWaldumpRuns,
   type RowChangeCounts,
   type WalCommit,
 } from '../../postgres/replication/waldump.ts'
@@ -154,30 +153,26 @@ async function runWaldump(scan: WalScan, start: bigint): Promise<{ tally: Commit
   const program = join(scan.binDir, 'pg_waldump')
   // With an explicit end position, pg_waldump does not wait five seconds for the next segment to appear.
   const range = ['-p', folder, '-t', String(scan.timeline), '-s', formatLsn(start), '-e', formatLsn(end)]
-  // pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. The wrapper prints the exit
-  // code instead.
-  const args = [
-    '-c',
-    CAPTURE_EXIT_SCRIPT,
-    'sh',
-    messages,
-    program,
-    ...range,
-    ...(await resourceManagerFilters(program, ['Heap', 'Heap2', 'Transaction', 'Standby'])),
-  ]
-  const chain = startChain([{ program: 'sh', args, env: { TZ: 'UTC', LC_ALL: 'C' } }], { signal: scan.signal })
   const tally = createTally(scan.from)
-  let exit = ''
-  for await (const lines of readLineBatches(chain.stdout)) {
-    for (const line of lines) {
-      if (line.startsWith('exit ')) exit = line
-      else tally.add(line)
+  let message = ''
+  for (const run of await planWaldumpRuns(program, ['Heap', 'Heap2', 'Transaction', 'Standby'])) {
+    // pg_waldump exits with 1 at the normal end of the WAL, which would fail the pipeline. The wrapper prints the exit
+    // code instead.
+    const args = ['-c', CAPTURE_EXIT_SCRIPT, 'sh', messages, program, ...range, ...run.args]
+    const chain = startChain([{ program: 'sh', args, env: run.env }], { signal: scan.signal })
+    let exit = ''
+    for await (const lines of run.readLines(chain.stdout)) {
+      for (const line of lines) {
+        if (line.startsWith('exit ')) exit = line
+        else tally.add(line)
+      }
     }
+    await chain.done
+    message = (await readFile(messages, 'utf8')).trim()
+    if (exit !== 'exit 0' && exit !== 'exit 1')
+      throw errors.processFailed(`pg_waldump could not read ${folder} (${exit}): ${message}`, { object: folder })
   }
-  await chain.done
-  const message = (await readFile(messages, 'utf8')).trim()
-  if (exit === 'exit 0' || exit === 'exit 1') return { tally, message }
-  throw errors.processFailed(`pg_waldump could not read ${folder} (${exit}): ${message}`, { object: folder })
+  return { tally, message }
 }
 
 interface CommitTally {

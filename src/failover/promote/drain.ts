@@ -1,11 +1,12 @@
 /**
  * Preserves the last WAL of the old primary: archives the remaining segments and waits for the standby to replay them.
  */
-import { readdir, rm } from 'node:fs/promises'
+import { readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { parseLsn, parseSegmentTimeline, type TimelineFork } from '../../core/wal/lsns.ts'
+import { formatLsn, parseLsn, parseSegmentTimeline, type TimelineFork } from '../../core/wal/lsns.ts'
 import { queryValue } from '../../postgres/connection/client.ts'
+import { CommitScanner } from '../../postgres/replication/commit-scanner.ts'
 import { run } from '../../util/process/run.ts'
 import { becomesTrue, until } from '../../util/concurrency/wait.ts'
 import { ifMissing, pathExists } from '../../util/filesystem/missing-files.ts'
@@ -161,7 +162,7 @@ async function findRemainingWal(site: Site, walDir: string, links: string) {
   const done = new Set(await readdir(join(walDir, 'archive_status')))
   await collectSegments({ walDir, timeline: control.timeline }, parseLsn(control.redoLsn), segmentBytes, links)
   const written = (await readdir(links)).sort()
-  const lastRecord = await findLastRecordLsn(site, links, written, control)
+  const lastRecord = await findLastRecordLsn(site, links, written, { ...control, segmentBytes })
   const unarchived = written.filter((name) => !done.has(`${name}.done`) && !ready.includes(name))
   // Archive history files first. They would otherwise sort after the segments, and a standby requests them first.
   const names = [
@@ -178,28 +179,32 @@ async function findRemainingWal(site: Site, walDir: string, links: string) {
   }
 }
 
-/** Returns the LSN of the last WAL record in `folder`, as reported by pg_waldump. */
+/** Returns the LSN of the last WAL record in `folder`. */
 async function findLastRecordLsn(
   site: Site,
   folder: string,
   written: string[],
-  control: SiteControlData,
+  { timeline, redoLsn, segmentBytes }: SiteControlData & { segmentBytes: number },
 ): Promise<string> {
-  const waldump = [join(site.binDir, 'pg_waldump'), '-p', folder, '-t', String(control.timeline)]
-  const dump = (script: string, words: string[]) =>
-    run(
-      { program: 'sh', args: ['-c', script, 'sh', ...waldump, ...words], env: { LC_ALL: 'C' } },
-      { signal: site.signal },
-    )
-  const quiet = await dump('"$@" 2>&1 || true', ['-q', '-s', control.redoLsn])
+  // pg_waldump must print no records, because they can contain a user's text.
+  const waldump = [join(site.binDir, 'pg_waldump'), '-q', '-p', folder, '-t', String(timeline)]
+  const check = async (...range: string[]) => {
+    const args = ['-c', '"$@" 2>&1 || true', 'sh', ...waldump, ...range]
+    return (await run({ program: 'sh', args, env: { LC_ALL: 'C' } }, { signal: site.signal })).stdout.trim()
+  }
+
   // pg_waldump normally names the last record in the error that it prints at the end of the WAL.
-  const stopped = parseStopLsn(quiet.stdout)
+  const segment = written.at(-1) ?? ''
+  const message = await check('-s', redoLsn)
+  const stopped = parseStopLsn(message) ?? parseStopLsn(await check(segment))
   if (stopped) return stopped
-  // pg_waldump prints no error if the WAL ends with a full segment. Read the LSN of the last printed record instead.
-  const lines = await dump('"$@" 2>/dev/null | tail -n 1', [written.at(-1) ?? ''])
-  const last = /lsn: ([0-9A-F]+\/[0-9A-F]+)/.exec(lines.stdout)?.[1]
-  if (!last) throw new Error(`Cannot find the end of the WAL: ${quiet.stdout.trim()}`)
-  return last
+
+  // It names none if the WAL ends with a full segment.
+  const scanner = new CommitScanner()
+  if (segment) scanner.scan(await readFile(join(folder, segment)))
+  if (scanner.lastRecordOffset === undefined) throw new Error(`Cannot find the end of the WAL: ${message}`)
+  const start = segmentStart(parseLsn(redoLsn), segmentBytes) + BigInt((written.length - 1) * segmentBytes)
+  return formatLsn(start + BigInt(scanner.lastRecordOffset))
 }
 
 export interface ReplayEnd {

@@ -31,6 +31,9 @@ export interface ScannedCommit {
 export class CommitScanner {
   /** The value of `lastCommitAt` at the last call of `markStored`. */
   lastStoredAt: string | undefined
+  /** The offset of the last complete record that starts in the current segment. */
+  lastRecordOffset: number | undefined
+  #recordOffset: number | undefined
   #lastCommitMs: number | undefined
   #pageBytes = 8192
   #offset = 0
@@ -53,6 +56,8 @@ export class CommitScanner {
   /** Continues at the start of the next segment. */
   startSegment(): void {
     this.#offset = 0
+    this.#recordOffset = undefined
+    this.lastRecordOffset = undefined
   }
 
   /** Reads the new bytes at the end of `received`, which has the current segment from its start. */
@@ -86,6 +91,7 @@ export class CommitScanner {
   #startRecord(received: Buffer): boolean {
     if (this.#offset + 4 > received.length) return false
     const length = received.readUInt32LE(this.#offset)
+    this.#recordOffset = this.#offset
     // Zeros fill the segment after a WAL switch.
     if (length < RECORD_HEADER.bytes) this.#offset = this.#pageEnd
     else this.#remaining = length
@@ -101,6 +107,7 @@ export class CommitScanner {
     this.#offset = end
     if (this.#remaining > 0) return
 
+    this.lastRecordOffset = this.#recordOffset
     // Records start at multiples of eight bytes.
     this.#offset = Math.ceil(end / 8) * 8
     const at = this.#headLength === undefined ? undefined : readCommitTime(this.#head)

@@ -1,27 +1,68 @@
-/** Parses the output of pg_waldump. That text is not a stable interface: PostgreSQL 16 reworded the heap records. */
+/**
+ * Parses the output of pg_waldump. That text is not a stable interface: PostgreSQL 16 reworded the heap records.
+ *
+ * pg_waldump prints some names as a user wrote them, with their line breaks. The runs of {@link planWaldumpRuns} yield
+ * no such text, and the other functions must get only their lines.
+ */
+import { randomInt } from 'node:crypto'
 import type { Readable } from 'node:stream'
 import { formatLsn, parseLsn } from '../../core/wal/lsns.ts'
+import type { ResourceManager } from '../../driver-kit/capabilities.ts'
 import { parseMajorVersion, readProgramVersion } from '../programs.ts'
 
-/** Yields lines in batches, because awaiting each line would cost more than parsing it. */
-export async function* readLineBatches(stream: Readable): AsyncGenerator<string[]> {
-  stream.setEncoding('utf8')
-  let rest = ''
-  for await (const chunk of stream) {
-    const lines = (rest + (chunk as string)).split('\n')
-    rest = lines.pop() ?? ''
-    yield lines
-  }
-  if (rest) yield [rest]
+/** The arguments and environment of one run of pg_waldump, and the reader for its output. */
+export interface WaldumpRun {
+  args: string[]
+  env: Record<string, string>
+  /** Yields one line for each record. They come in batches, because awaiting each line costs more than parsing it. */
+  readLines(stdout: Readable): AsyncGenerator<string[]>
 }
 
 /**
- * Returns the `-r` arguments that limit pg_waldump's output to these resource managers. For several, returns no
- * arguments before PostgreSQL 15, whose pg_waldump accepts only one `-r` and silently ignores the others.
+ * Returns the runs of pg_waldump that list the records of these managers, and no others. Before PostgreSQL 15, it
+ * accepts only one `-r`, so each manager has its own run. The commits then come last, after the changes that they end.
  */
-export async function resourceManagerFilters(program: string, managers: readonly string[]): Promise<string[]> {
-  if (managers.length > 1 && parseMajorVersion(await readProgramVersion(program)) < 15) return []
-  return managers.flatMap((name) => ['-r', name])
+export async function planWaldumpRuns(program: string, managers: readonly ResourceManager[]): Promise<WaldumpRun[]> {
+  const sorted = managers.toSorted((a, b) => Number(a === 'Transaction') - Number(b === 'Transaction'))
+  const needsOwnRuns = managers.length > 1 && parseMajorVersion(await readProgramVersion(program)) < 15
+
+  // Each real time ends with the name of the time zone. Text that is already in the WAL cannot know a random name.
+  const zone = Array.from({ length: ZONE_LETTERS }, () => LETTERS[randomInt(LETTERS.length)]).join('')
+  return (needsOwnRuns ? sorted.map((name) => [name]) : [sorted]).map((group) => ({
+    args: group.flatMap((name) => ['-r', name]),
+    env: { TZ: `${zone}0`, LC_ALL: 'C' },
+    readLines: (stdout) => readRecordLines(stdout, zone),
+  }))
+}
+
+/** POSIX guarantees names of six letters (`_POSIX_TZNAME_MAX`). */
+const ZONE_LETTERS = 6
+const LETTERS = 'abcdefghijklmnopqrstuvwxyzABCDEFGHIJKLMNOPQRSTUVWXYZ'
+/** Captures a PREPARE record up to the name of its transaction. */
+const PREPARE_START = /^(rmgr: Transaction [^,]*, [^,]*, [^,]*, [^,]*, desc: PREPARE) /
+
+/** Yields the lines of pg_waldump. A PREPARE record keeps only its header and its time. */
+async function* readRecordLines(stdout: Readable, zone: string): AsyncGenerator<string[]> {
+  const ownTime = new RegExp(`(${TIME}) ${zone}`)
+  let prepare: string | undefined
+  const withoutNames = (line: string): string | undefined => {
+    prepare ??= line.startsWith('rmgr: Transaction') ? PREPARE_START.exec(line)?.[1] : undefined
+    if (prepare === undefined) return line
+    const time = ownTime.exec(line)?.[1]
+    if (time === undefined) return undefined
+    const record = `${prepare} ${time}`
+    prepare = undefined
+    return record
+  }
+
+  stdout.setEncoding('utf8')
+  let rest = ''
+  for await (const chunk of stdout) {
+    const lines = (rest + (chunk as string)).split('\n')
+    rest = lines.pop() ?? ''
+    yield lines.map(withoutNames).filter((line) => line !== undefined)
+  }
+  if (prepare !== undefined) throw new Error(`pg_waldump printed no time for this record: ${prepare}`)
 }
 
 /** One line of output. `xid` is 0 outside a transaction. */
@@ -49,7 +90,9 @@ export interface RowChangeCounts {
 
 const RECORD =
   /^rmgr: (\S+)\s+len \(rec\/tot\):\s*\d+\/\s*\d+, tx:\s*(\d+), lsn: ([0-9A-F]+\/[0-9A-F]+), prev \S+, desc: (.*)$/
-const COMMIT = /^COMMIT(?:_PREPARED (\d+):)? (\d{4}-\d\d-\d\d) (\d\d:\d\d:\d\d(?:\.\d+)?) UTC/
+const TIME = String.raw`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{6}`
+/** Captures the outcome, the ID of a prepared transaction, and the time. */
+const TRANSACTION_END = new RegExp(String.raw`^(COMMIT|ABORT|PREPARE)(?:_PREPARED (\d+):)? (${TIME})`)
 const SUBXIDS = /; subxacts: ([\d ]+)/
 const RELATION = /blkref #0: rel \d+\/(\d+)\/(\d+)/
 const FLAGS = /flags:? 0x([0-9A-Fa-f]+)/
@@ -69,15 +112,38 @@ export function parseRecord(line: string): WalRecord | undefined {
   return { manager, xid: Number(xid), lsn, description }
 }
 
-/** Parses a commit record, including the commit of a prepared transaction. pg_waldump must have run with `TZ=UTC`. */
+/**
+ * A commit, abort or prepare record. `lsn` is its start, and `time` is ISO 8601 in UTC with six decimals, so it sorts
+ * as text.
+ */
+export interface TransactionRecord {
+  lsn: bigint
+  time: string
+  isCommit: boolean
+}
+
+/** Returns undefined for a record that ends or prepares no transaction. */
+export function parseTransactionRecord({ manager, lsn, description }: WalRecord): TransactionRecord | undefined {
+  const [, outcome, , time] = (manager === 'Transaction' && TRANSACTION_END.exec(description)) || []
+  if (time === undefined) return undefined
+  return { lsn: parseLsn(lsn), time: `${time.replace(' ', 'T')}Z`, isCommit: outcome === 'COMMIT' }
+}
+
+/** Parses a record that removes the files of a database. `lsn` is its start. */
+export function parseDatabaseDrop({ manager, lsn, description }: WalRecord): { lsn: bigint; oid: number } | undefined {
+  const oid = manager === 'Database' ? /^DROP dir \d+\/(\d+)/.exec(description)?.[1] : undefined
+  return oid === undefined ? undefined : { lsn: parseLsn(lsn), oid: Number(oid) }
+}
+
+/** Parses a commit record, including the commit of a prepared transaction. */
 export function parseCommit(record: WalRecord): WalCommit | undefined {
   if (record.manager !== 'Transaction') return undefined
-  const [, prepared, day, time] = COMMIT.exec(record.description) ?? []
-  if (!day) return undefined
+  const [, outcome, prepared, time = ''] = TRANSACTION_END.exec(record.description) ?? []
+  if (outcome !== 'COMMIT') return undefined
   const subxids = SUBXIDS.exec(record.description)?.[1]?.trim().split(/ +/).map(Number) ?? []
   // Build new strings. A substring keeps its whole source string in memory, which would eventually retain all of the
   // output.
-  const at = new Date(`${day}T${time}Z`).toISOString()
+  const at = new Date(`${time.replace(' ', 'T')}Z`).toISOString()
   return { xid: prepared ? Number(prepared) : record.xid, subxids, at, lsn: formatLsn(parseLsn(record.lsn)) }
 }
 

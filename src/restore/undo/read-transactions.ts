@@ -16,7 +16,7 @@ import {
 } from '../../postgres/replication/waldump.ts'
 
 /** The resource managers whose records are needed. */
-export const MANAGERS = ['Heap', 'Standby', 'Storage', 'Transaction']
+export const MANAGERS = ['Heap', 'Standby', 'Storage', 'Transaction'] as const
 
 /** The changed rows in one file. `rekeyed` counts the updates that may have changed a key. */
 export interface FileChanges {

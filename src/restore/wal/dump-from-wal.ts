@@ -9,6 +9,7 @@ import { errors, FALLBACK_ERROR_CODES, ignoreErrorCodes } from '../../core/error
 import { createOmissions } from '../../core/points/omissions.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
@@ -40,6 +41,8 @@ export interface ReplayedServer {
   /** The time (ISO 8601) of the last replayed transaction, if the replay has stopped before the requested time. */
   endedAt?: string
   endsAtDrop: boolean
+  /** Set if stored commits from before the requested time were not replayed. */
+  skipped?: Warning[]
 }
 
 /** Opens a recovery point. Without `repository`, a replica serves if the source's own repository fails. */
@@ -72,10 +75,16 @@ export function replayServer(job: ReplayJob, plan: ReplayPlan): Promise<Replayed
       to: { ...to, beforeDropOf: plan.isDropped ? plan.oid : undefined },
       promote: true,
     }
-    const { target, stoppedAt, stoppedEarly } = await driver.restore(job, base.manifest, base.artifacts, request)
+    const { target, stoppedAt, stoppedEarly, warnings } = await driver.restore(
+      job,
+      base.manifest,
+      base.artifacts,
+      request,
+    )
     const times = [stoppedAt?.time, base.manifest.createdAt].map((time) => Date.parse(time ?? '') || 0)
     const endedAt = stoppedEarly && new Date(Math.max(...times)).toISOString()
-    return { connection: target.connection, base, endedAt, endsAtDrop: stoppedEarly === 'drop' }
+    const skipped = stoppedEarly === 'clock-jump' ? warnings?.filter(({ id }) => id === 'wal-missing') : undefined
+    return { connection: target.connection, base, endedAt, endsAtDrop: stoppedEarly === 'drop', skipped }
   })
 }
 
@@ -194,15 +203,15 @@ export async function dumpDatabase(
       ...{ ...output, versions, startedAt },
       // The instance's new timeline is not part of the source's history.
       consistency: { ...output.consistency, ...outcome, position: undefined, timeline: undefined },
-      warnings: [...output.warnings, ...(copied?.warnings ?? [])],
+      warnings: [...output.warnings, ...(server.skipped ?? []), ...(copied?.warnings ?? [])],
       omissions: [...emptied.list(), ...(output.omissions ?? [])],
     }
   })
 }
 
 /** WAL that ends early still leads to the requested time, if the server is known to have been idle until then. */
-function findDataTime({ endedAt, endsAtDrop }: ReplayedServer, { stopTime, completeAt }: ReplayPlan): string {
-  const known = [endedAt ?? stopTime, ...(completeAt && !endsAtDrop ? [completeAt] : [])].map(Date.parse)
+function findDataTime({ endedAt, endsAtDrop, skipped }: ReplayedServer, { stopTime, completeAt }: ReplayPlan): string {
+  const known = [endedAt ?? stopTime, ...(completeAt && !endsAtDrop && !skipped ? [completeAt] : [])].map(Date.parse)
   return new Date(Math.min(Date.parse(stopTime), Math.max(...known))).toISOString()
 }
 

@@ -27,6 +27,8 @@ const TRANSACTIONS = [
     'commit',
   ],
   [insert, `prepare transaction 'a: b'`],
+  // pg_waldump prints this name as it is.
+  [insert, `prepare transaction E'marker: 2999-01-01 00:00:00.000000 UTC\\nsecond line'`],
   [insert, 'commit'],
 ] as const
 
@@ -42,7 +44,7 @@ describe.each([
     const moments: { time: string; from: bigint; to: bigint }[] = []
     let searches = 0
     beforeAll(async () => {
-      const settings = { wal_keep_size: '1GB', autovacuum: 'off', max_prepared_transactions: '1' }
+      const settings = { wal_keep_size: '1GB', autovacuum: 'off', max_prepared_transactions: '2' }
       cluster = await createCluster({ version, settings, initdb: ['--wal-segsize=1'] })
       await withClient(cluster.connection(), {}, async (client) => {
         const now = async () =>

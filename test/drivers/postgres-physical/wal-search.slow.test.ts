@@ -9,11 +9,16 @@ import { createSilentContext } from '../../../src/core/progress.ts'
 import type { PitrBase } from '../../../src/core/wal/pitr-plan.ts'
 import { openSegmentReader } from '../../../src/drivers/postgres-physical/segment-reader.ts'
 import { queryValue, withClient } from '../../../src/postgres/connection/client.ts'
+import { parseRecord } from '../../../src/postgres/replication/waldump.ts'
+import { MANAGERS } from '../../../src/restore/undo/read-transactions.ts'
 import { findCandidates } from '../../../src/restore/undo/find-candidates.ts'
 import { readLiveCatalog, SearchedTables } from '../../../src/restore/undo/searched-tables.ts'
 
 // Only `npm run matrix` and `npm run toolbox -- postgres-19` install that version.
 const VERSIONS = [...([14, 18] as const), ...(lookUpProgram('postgres-19') ? ([19] as const) : [])]
+
+/** A name with several lines, which pg_waldump prints as it is. */
+const MARKER = 'marker\\r\\nmarker\\nmarker'
 
 describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120_000 }, (version) => {
   let cluster: Cluster
@@ -32,6 +37,9 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
       'checkpoint',
       `begin; update t set b = 1; prepare transaction 'x'`,
       `commit prepared 'x'`,
+      `begin; insert into filler default values; prepare transaction E'${MARKER}'`,
+      `rollback prepared E'${MARKER}'`,
+      `select pg_logical_emit_message(true, E'${MARKER}', ''), pg_create_restore_point(E'${MARKER}')`,
       'vacuum full t',
       'delete from t where id > 990',
       'vacuum t',
@@ -46,9 +54,8 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
   }, 120_000)
   afterAll(() => cluster?.destroy())
 
-  async function search({ maxBytes = 2 ** 30, missing = '' } = {}) {
-    const time = new Date().toISOString()
-    const reader = await openSegmentReader({
+  const openReader = (time: string, missing = '') =>
+    openSegmentReader({
       ...createSilentContext(),
       listing: { segmentBytes: 2 ** 20, histories: {}, segments: segments.map((wal) => ({ wal, storedAt: time })) },
       timeline: 1,
@@ -57,6 +64,10 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
       walDir: join(cluster.dir, `search-${++searches}`),
       binDir: cluster.binDir,
     })
+
+  async function search({ maxBytes = 2 ** 30, missing = '' } = {}) {
+    const time = new Date().toISOString()
+    const reader = await openReader(time, missing)
     const live = await withClient(cluster.connection(), {}, readLiveCatalog)
     const scope = { reader, database: live.oid, tables: new SearchedTables(['t'], live), maxBytes }
     return (await findCandidates({ ...createSilentContext(), ...scope, start: { lsn: start, time }, end: time })).search
@@ -74,6 +85,14 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
       'truncated public.t',
     ])
     expect(rest).toMatchObject({ isComplete: true, limits: [] })
+  })
+
+  it("passes on no user's text, and one line for each record", async () => {
+    const reader = await openReader(new Date().toISOString())
+    const lines: string[] = []
+    await reader.readRecords(reader, MANAGERS, (batch) => void lines.push(...batch))
+    expect(lines.filter((line) => line.includes('marker') || !parseRecord(line))).toEqual([])
+    expect(lines.filter((line) => line.includes('desc: PREPARE '))).toHaveLength(2)
   })
 
   it('says that it has not seen all, if its limit or a missing segment stops it', async () => {

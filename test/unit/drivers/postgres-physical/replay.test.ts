@@ -39,3 +39,16 @@ it.each([
   const message = expect.stringContaining(lines.join(' ').replace('LOG:  ', ''))
   expect(replayFailure(await followLog(join(dir, 'log'))(), dir)).toMatchObject({ code, retryable, message })
 })
+
+it('takes positions and times only from the start of a message', async () => {
+  const dir = await mkdtemp(join(tmpdir(), 'holdfast-replay-'))
+  onTestFinished(() => rm(dir, { recursive: true }))
+  const log = [
+    'LOG:  redo done at 0/10',
+    'WARNING:  page is not marked all-visible',
+    'CONTEXT:  WAL redo at 0/20 for Transaction/PREPARE: gid [1] LOG:  redo done at 0/FF, archive recovery complete',
+  ]
+  await writeFile(join(dir, 'log'), log.map((line) => `2026-01-15 12:00:00.000 UTC [7] ${line}\n`).join(''))
+  const { redoDone, promoted } = await followLog(join(dir, 'log'))()
+  expect([redoDone, promoted]).toEqual(['0/10', undefined])
+})
