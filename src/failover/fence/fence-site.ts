@@ -23,6 +23,7 @@ import { buildScratchSupervisorCommand } from '../rehearsal/supervisor.ts'
 import { listSitePids, type Site, siteUser } from '../site.ts'
 import { ALL_EXIT_CODES } from './command-fence.ts'
 import { type ConnectionProbes, openConnectionProbes, probePort } from './connection-probes.ts'
+import { withFenceLock } from './fence-lock.ts'
 import { disconnectReplicationClients } from './replication-clients.ts'
 import {
   countAttachedProcesses,
@@ -82,7 +83,12 @@ export interface FenceReport {
  * @throws FENCE_UNVERIFIED if the fence cannot be verified. An operator must then decide how to continue.
  * @throws EPOCH_STALE if a newer run owns the failover group.
  */
-export async function fenceSite(site: Site, options: FenceOptions): Promise<FenceReport> {
+export function fenceSite(site: Site, options: FenceOptions): Promise<FenceReport> {
+  // A newer epoch does not wait, because it locks the older fence out.
+  return withFenceLock(site, `epoch ${options.epoch}`, () => runFenceSteps(site, options))
+}
+
+async function runFenceSteps(site: Site, options: FenceOptions): Promise<FenceReport> {
   const { epoch, mode, standby } = options
   const steps: FenceStep[] = []
   const step = async <T>(name: string, work: () => Promise<T>, describeResult: (result: T) => string): Promise<T> => {

@@ -9,6 +9,7 @@ import { readHistoryFile } from '../../postgres/replication/wal-files.ts'
 import type { Promotion } from '../../repository/catalog/signed-promotions.ts'
 import { isShutDownBefore, isStartBlocked, readSiteControlData } from '../control-data.ts'
 import { ensureEpochFolder, epochFolder, readEpoch } from '../epoch.ts'
+import { withFenceLock } from '../fence/fence-lock.ts'
 import { fenceSite } from '../fence/fence-site.ts'
 import { findFork } from '../promotion-records.ts'
 import { readLatestTimeline } from '../rebuild/divergence.ts'
@@ -56,7 +57,12 @@ const openStandbyPosition = (site: Site) => openJournal<string>(join(epochFolder
  * @throws FENCE_UNVERIFIED if the fence fails.
  * @throws EPOCH_STALE if a failback or rebuild takes the site over meanwhile.
  */
-export async function fenceIfReplaced(site: Site, context: FenceContext): Promise<void> {
+export function fenceIfReplaced(site: Site, context: FenceContext): Promise<void> {
+  // A second worker of this host must decide by the record of the first, or it would fence and report again.
+  return withFenceLock(site, 'watcher', () => fenceAndReport(site, context))
+}
+
+async function fenceAndReport(site: Site, context: FenceContext): Promise<void> {
   const { group, primary, primaryHost, controlPlane } = context
   const journal = openFenceRecord(site)
   let record = await journal.read()
