@@ -1,4 +1,5 @@
 /** The workflow that returns a failover group to its configured primary site. */
+import { checkReplicas } from './failover-steps/check-replicas.ts'
 import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-steps/probe-and-plan.ts'
@@ -62,8 +63,10 @@ export const failback = defineWorkflow('failback', {
       },
     )
 
+    const checkingReplicas = checkReplicas(job, report.switch.promote)
     await openOldSite(job, report.switch.dnsCacheExpiresAt)
     const backup = (await protectNewPrimary(job, source))?.backup
+    report.switch.replicas = await checkingReplicas
     run.phase('ended')
     run.degradeIf(!report.lostWrites.known || !report.switch.fenceVerified)
     return {

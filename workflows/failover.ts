@@ -1,4 +1,5 @@
 /** The workflow that moves the primary of a failover group to the standby site. */
+import { checkReplicas } from './failover-steps/check-replicas.ts'
 import { createPhaseTimer } from './failover-steps/measure-switch.ts'
 import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan } from './failover-steps/probe-and-plan.ts'
@@ -54,10 +55,18 @@ export const failover = defineWorkflow('failover', {
       },
     )
 
+    const checkingReplicas = checkReplicas(job, result.promote)
     await openOldSite(job, result.dnsCacheExpiresAt)
     const protection = await protectNewPrimary(job)
+    const replicas = await checkingReplicas
     run.phase('ended')
     run.degradeIf(!result.fenceVerified)
-    return { ...result, protection, approvals: run.view.plan?.approvals ?? [], guaranteesLost: steps.guaranteesLost }
+    return {
+      ...result,
+      replicas,
+      protection,
+      approvals: run.view.plan?.approvals ?? [],
+      guaranteesLost: steps.guaranteesLost,
+    }
   },
 })

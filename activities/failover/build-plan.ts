@@ -57,6 +57,8 @@ const UNLOGGED_TABLES_TIMEOUT_MS = 5_000
  */
 const UNPLANNED_DNS_TIMEOUT_MS = 5_000
 
+const limitDnsChecks = (signal: AbortSignal) => AbortSignal.any([signal, AbortSignal.timeout(UNPLANNED_DNS_TIMEOUT_MS)])
+
 /** The state of each site, by site name. */
 type FactsBySite = Record<string, SiteFacts>
 
@@ -83,8 +85,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
   const unreachable = Object.keys(facts).filter((site) => !facts[site]?.reachable)
   const ports = request.ports ?? (await probePorts(group, unreachable, signal))
   // A rebuild does not change DNS. A failed DNS check must not cause a healthy standby to be rebuilt.
-  const dnsSignal =
-    mode === 'unplanned' ? AbortSignal.any([signal, AbortSignal.timeout(UNPLANNED_DNS_TIMEOUT_MS)]) : signal
+  const dnsSignal = mode === 'unplanned' ? limitDnsChecks(signal) : signal
   const inspectingRecords = Promise.all(
     mode === 'rebuild' ? [] : group.traffic.map((traffic) => inspectTraffic(traffic, dnsSignal)),
   )
@@ -166,6 +167,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     ...parseLagLimit(maxLag),
     checks,
     ...(steps.length > 0 && { steps }),
+    replicas: isSwitch && facts[to]?.replicas?.length ? facts[to].replicas : undefined,
     text: [
       ...describeSteps(steps, 'before', mode),
       `fence ${from}`,
@@ -251,13 +253,14 @@ async function checkRunningServers(
   const results = (
     await Promise.all(running.map((site) => checkServerHealth(site, findSiteArchive(config, group, site))))
   ).flat()
-  return results.map(({ name, ok, detail, next }) => ({
+  const health = results.map(({ name, ok, detail, next }) => ({
     id: 'server-health',
     name,
     ok,
     blocking: false,
     detail: next ? `${detail}; ${next}` : detail,
   }))
+  return [...health, ...running.flatMap(({ name }) => facts[name]?.replicaCheck ?? [])]
 }
 
 /**

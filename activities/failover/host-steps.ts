@@ -25,6 +25,12 @@ import { fenceSite } from '../../src/failover/fence/fence-site.ts'
 import { probePrimary } from '../../src/failover/fence/connection-probes.ts'
 import { readLastPrimaryProbe } from '../../src/failover/outage-start.ts'
 import { awaitReplayPast, promoteStandby, recordPromotion } from '../../src/failover/promote/promote.ts'
+import {
+  awaitReplicas,
+  checkPromotedReplicas,
+  listReplicas,
+  type PromotedReplicas,
+} from '../../src/failover/promote/replicas.ts'
 import { finishInterruptedRestart } from '../../src/failover/promote/stalled-restore-command.ts'
 import { removePendingFences } from '../../src/failover/promotion-records.ts'
 import { holdWalForReceivers, readSlotFiles } from '../../src/failover/lag-and-slots.ts'
@@ -86,6 +92,9 @@ const REPLAY_IDLE_MS = 1_500
 /** How long a planned switchover waits for the archive backlog while the primary still serves clients. */
 const ARCHIVE_BACKLOG_TIMEOUT_MS = 60_000
 
+/** How long replicas may take to follow a promotion. By default, they retry after 5 s, and let a query block them for 30 s. */
+const REPLICAS_TIMEOUT_MS = 60_000
+
 const HOST_STEPS = {
   async inspect({ group, site, getSite }: SiteJob, { probesPeer }: { probesPeer?: boolean }): Promise<SiteFacts> {
     const {
@@ -101,7 +110,7 @@ const HOST_STEPS = {
     } = await inspectSite(site)
     const walReadable = await isAccessiblePath(join(site.dataDir, 'pg_wal'))
     const slots = await readSlotFiles(site.dataDir)
-    const [settings, clusterManager, more, peer] = await Promise.all([
+    const [settings, clusterManager, more, peer, replicas, replicaCheck] = await Promise.all([
       readSiteSettings(site, role !== 'down'),
       findClusterManager(site, role !== 'down'),
       // Patroni manages synchronous replication inside its site, and the other site is never synchronous.
@@ -109,10 +118,12 @@ const HOST_STEPS = {
       probesPeer && role === 'standby'
         ? probePrimary(await getSite(getOtherSiteName(group, site.name)), site)
         : undefined,
+      role === 'standby' ? listReplicas(site).catch(() => undefined) : undefined,
+      role === 'primary' && !probesPeer ? checkPromotedReplicas(site, timeline) : undefined,
     ])
     const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, slots }
     if (peer) peer.lastProbeAt = await readLastPrimaryProbe(site)
-    return { ...server, reachable: true, walReadable, settings, clusterManager, peer, ...more }
+    return { ...server, reachable: true, walReadable, settings, clusterManager, peer, replicas, replicaCheck, ...more }
   },
 
   /**
@@ -264,6 +275,10 @@ const HOST_STEPS = {
       lastCanary: alreadyPromoted ? undefined : canary?.at,
     }
   },
+
+  /** Waits until the replicas of the promoted site follow it, and returns their states. Changes no server. */
+  awaitReplicas: ({ site }: SiteJob, { timeline, forkLsn, replicas }: PromotedReplicas) =>
+    awaitReplicas(site, { timeline, forkLsn, replicas }, REPLICAS_TIMEOUT_MS),
 
   /**
    * Archives the WAL segments that the promoted site received from the old primary, if they are missing from the

@@ -103,6 +103,40 @@ export interface FailoverPlan {
   traffic: unknown[]
   /** The user's own steps for this direction, of both modes, in order. Absent if there are none. */
   steps?: PlanStep[]
+  /** The replicas that stream from the site `to`. Absent if there are none. */
+  replicas?: CascadingReplica[]
+}
+
+/** A server outside the failover group that streams from its standby, as `pg_stat_replication` shows it. */
+export interface CascadingReplica {
+  name: string
+  /** Null for a Unix socket, or if the login may not see it. */
+  address: string | null
+  slot: string | null
+}
+
+/** The state of a replica after the promotion of the server that it streamed from. */
+export interface ReplicaStatus extends CascadingReplica {
+  /** `following`: it has replayed WAL of the new timeline. `behind`: it is connected, but has not. */
+  state: 'following' | 'behind' | 'disconnected' | 'unknown'
+  /** Why the state is unknown. */
+  reason?: string
+}
+
+/** Describes the replicas of the promoted site `site`, with advice if one of them does not follow it. */
+export function describeReplicas(site: string, statuses: readonly ReplicaStatus[]): string {
+  const clauses = statuses.map(({ name, address, state, reason }) => {
+    const replica = `the replica ${name}${address ? ` at ${address}` : ''}`
+    return {
+      following: `${replica} follows ${site}`,
+      behind: `${replica} has not replayed the promotion of ${site}, and serves old data`,
+      disconnected: `${replica} is not connected to ${site}, and may serve old data`,
+      unknown: `it is unknown whether ${replica} follows ${site}: ${reason}`,
+    }[state]
+  })
+  const isBroken = statuses.some(({ state }) => state === 'behind' || state === 'disconnected')
+  const advice = ". Read the replica's server log, and check that its recovery_target_timeline is 'latest'"
+  return clauses.join('; ') + (isBroken ? advice : '')
 }
 
 /** The last time (ISO 8601) at which the old primary is known to have worked. The outage did not begin earlier. */
@@ -244,6 +278,8 @@ export interface SwitchReport {
   dnsCacheExpiresAt?: string
   /** True if the old primary streams from the new one, which only a planned switch attempts. */
   isStandbyStreaming: boolean
+  /** The replicas that streamed from the promoted site before the switch. Absent if there were none. */
+  replicas?: ReplicaStatus[]
   /** Warnings from the approved plan that may need action now, such as replication slots to recreate. */
   notes?: string[]
 }
@@ -399,6 +435,10 @@ export interface SiteFacts {
   synchronous?: SynchronousState
   /** The same settings from the configuration files. Set if the server does not answer, but its files can be read. */
   storedSynchronous?: Pick<SynchronousState, 'names' | 'isLifted' | 'exceptions'>
+  /** On a standby, the replicas that stream from it. Absent if they could not be listed. */
+  replicas?: CascadingReplica[]
+  /** On a primary, whether the replicas that it had before its promotion follow it. Absent if it had none. */
+  replicaCheck?: ReadinessCheck
   /** On a standby, the last recorded state of its primary. */
   evidence?: SynchronousEvidence
   /** True if the site's pg_wal directory is readable. False after a disk failure, for example. */

@@ -84,6 +84,7 @@ const STEP_TITLES = {
   checks: 'Test a write',
   rejoin: 'Rejoin %',
   awaitStreaming: 'Wait until % streams',
+  awaitReplicas: 'Check the replicas of %',
   liftSynchronous: 'Stop waiting for the synchronous standby',
   awaitDnsExpiry: 'Wait until DNS caches expire',
   open: 'Open % to clients',

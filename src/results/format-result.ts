@@ -1,6 +1,13 @@
 /** Formats the result of a run as lines for the terminal. The page shows them as its details. */
 import { formatWalReplay } from '../core/wal/wal-replay.ts'
-import type { FailbackReport, FailoverReport, LostWrites, StandbyReport } from '../contract/failover.ts'
+import {
+  describeReplicas,
+  type FailbackReport,
+  type FailoverReport,
+  type LostWrites,
+  type StandbyReport,
+  type SwitchReport,
+} from '../contract/failover.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
 import type {
   BackupResult,
@@ -282,7 +289,11 @@ const formatLostWrites = ({ tables, exported }: LostWrites): string[] => [
   ...exported.map((key) => `exported ${key}`),
 ]
 
-function formatFailoverDetails({ to, phases, fenceVerified, loss, protection }: FailoverReport): Lines {
+/** A replica that does not follow is among the warnings. */
+const formatReplicas = ({ to, replicas }: Pick<SwitchReport, 'to' | 'replicas'>) =>
+  replicas?.every(({ state }) => state === 'following') ? `Replicas: ${describeReplicas(to, replicas)}` : undefined
+
+function formatFailoverDetails({ to, phases, fenceVerified, loss, protection, replicas }: FailoverReport): Lines {
   return [
     Object.entries(phases)
       .map(([name, seconds]) => `${name} ${seconds.toFixed(1)} s`)
@@ -290,6 +301,7 @@ function formatFailoverDetails({ to, phases, fenceVerified, loss, protection }: 
     fenceVerified ? 'The old primary is fenced' : undefined,
     // Any other loss is among the warnings.
     loss.isZero ? `Loss: ${loss.text}` : undefined,
+    formatReplicas({ to, replicas }),
     protection?.backup && `Backup of ${to}: ${protection.backup}`,
   ]
 }
@@ -302,6 +314,7 @@ const formatStandbyDetails = (report: StandbyReport): Lines => [
 
 const formatFailbackDetails = (report: FailbackReport): Lines => [
   formatRebuildMethod(report),
+  formatReplicas(report.switch),
   ...formatLostWrites(report.lostWrites),
   formatOldDataDir(report.to, report.keptDataDir),
   report.backup && `backup ${report.backup}`,

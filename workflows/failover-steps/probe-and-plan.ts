@@ -243,7 +243,7 @@ function describePossibleLoss(mode: SwitchRequest['mode'], { from, to, lag }: Fa
 /**
  * Serializes a failover plan, so that two plans can be compared. Omits volatile values, such as the replication lag.
  */
-const serializeStableParts = ({ lag, outage, text, hash, checks, ...rest }: FailoverPlan): string =>
+const serializeStableParts = ({ lag, outage, text, hash, checks, replicas, ...rest }: FailoverPlan): string =>
   JSON.stringify({
     ...rest,
     lagKnown: lag.known,

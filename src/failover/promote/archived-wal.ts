@@ -4,9 +4,9 @@
  * archived file to its own, even if that is a shorter, padded segment.
  */
 import { randomUUID } from 'node:crypto'
-import { renameSync } from 'node:fs'
+import { constants, ftruncateSync, linkSync, writeSync } from 'node:fs'
 import { open, readFile, rm } from 'node:fs/promises'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import type { ArchiveCatchUp } from '../../contract/failover.ts'
 import { messageOf } from '../../core/errors.ts'
 import {
@@ -97,7 +97,7 @@ async function* copySegments(standby: Site, archive: ArchiveReader, ownEnd: stri
     try {
       if (!(await archive.fetch(segment, download))) throw new Error(`the archive has lost ${segment}`)
       const lengths = { own: Math.max(0, Number(parseLsn(ownEnd) - start)), archived: archivedBytes }
-      await replaceIfLonger(standby, { download, segment }, lengths)
+      await extendSegment(standby, { download, segment }, lengths)
     } finally {
       await rm(download, { force: true })
     }
@@ -106,29 +106,48 @@ async function* copySegments(standby: Site, archive: ArchiveReader, ownEnd: stri
 }
 
 /**
- * Replaces the standby's segment with a download, unless it has those bytes already. A standby that was restarted may
- * have more WAL than it reports.
+ * Adds the bytes of a download that the standby's segment lacks. A standby that was restarted may have more WAL than it
+ * reports.
+ *
+ * An existing file is written in place, as by a WAL receiver. The WAL senders of the standby keep it open, and would send
+ * their replicas the old content of a replaced file. The standby's own bytes are never written, so an interruption
+ * leaves at worst an incomplete last record, which PostgreSQL takes for the end of the WAL.
  *
  * @param lengths - The length of the segment in bytes, as reported by the standby and as stored in the archive.
  */
-async function replaceIfLonger(
-  { dataDir, osUser, name, signal }: Site,
+async function extendSegment(
+  standby: Site,
   { download, segment }: { download: string; segment: string },
   lengths: { own: number; archived: number },
 ): Promise<void> {
-  const path = join(dataDir, 'pg_wal', segment)
-  const [own, archived] = await Promise.all([readFile(path).catch(ifMissing(Buffer.alloc(0))), readFile(download)])
-  const isEqualUpTo = (bytes: number) => own.subarray(0, bytes).equals(archived.subarray(0, bytes))
-  if (isEqualUpTo(lengths.archived)) return
-  if (!isEqualUpTo(lengths.own)) throw new Error(`the archive and ${name} have different WAL in ${segment}`)
+  const path = join(standby.dataDir, 'pg_wal', segment)
+  // A worker that runs as root must not write through a link that the server's user has made.
+  const file = await open(path, constants.O_RDWR | constants.O_NOFOLLOW).catch(ifMissing(undefined))
+  if (!file) return addSegment(standby, download, path)
+  try {
+    const [own, archived] = await Promise.all([file.readFile(), readFile(download)])
+    const isEqualUpTo = (bytes: number) => own.subarray(0, bytes).equals(archived.subarray(0, bytes))
+    if (!isEqualUpTo(lengths.own)) throw new Error(`the archive and ${standby.name} have different WAL in ${segment}`)
 
+    // Nothing may change after the timeout, because the promotion follows. So the writes are synchronous.
+    standby.signal?.throwIfAborted()
+    if (own.length < archived.length) ftruncateSync(file.fd, archived.length)
+    let offset = isEqualUpTo(lengths.archived) ? lengths.archived : lengths.own
+    while (offset < lengths.archived) offset += writeSync(file.fd, archived, offset, lengths.archived - offset, offset)
+    await file.sync()
+  } finally {
+    await file.close()
+  }
+}
+
+/** Installs a download as a new segment. Unlike a rename, the link fails if the server has created that file meanwhile. */
+async function addSegment({ osUser, signal }: Site, download: string, path: string): Promise<void> {
   await giveToPostgres(download, osUser)
   const file = await open(download)
   await file.sync().finally(() => file.close())
-  // Nothing may change after the timeout, because the promotion follows.
   signal?.throwIfAborted()
-  renameSync(download, path)
-  await syncFolder(join(dataDir, 'pg_wal'))
+  linkSync(download, path)
+  await syncFolder(dirname(path))
 }
 
 /** A standby reads `pg_wal` again when its WAL receiver ends, or when a reload interrupts its pause between attempts. */

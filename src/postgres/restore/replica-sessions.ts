@@ -16,6 +16,9 @@ const STEP_TIMEOUT_MS = 10_000
 
 const START_TIME_SQL = 'extract(epoch from pg_postmaster_start_time())::text'
 
+/** The condition under which a row of `pg_stat_replication r`, joined with `pg_stat_activity a`, is a standby. */
+export const IS_REPLICA_SQL = `a.datid is null and r.state is distinct from 'backup' and r.application_name !~ '^(pg_basebackup$|pg_receivewal$|holdfast )'`
+
 /** A physical replication client. Its address is null if the login lacks `pg_read_all_stats`. */
 interface ReplicationClient {
   name: string
@@ -30,7 +33,7 @@ const listReplicationClients = (on: Client | string): Promise<ReplicationClient[
   queryRows(
     on,
     `select r.application_name as name, host(r.client_addr) as address from pg_stat_replication r join pg_stat_activity a using (pid)
-     where a.datid is null and r.state is distinct from 'backup' and r.application_name !~ '^(pg_basebackup$|pg_receivewal$|holdfast )'
+     where ${IS_REPLICA_SQL}
      order by 1, 2`,
   )
 
