@@ -7,7 +7,6 @@ import type { AdjustableConfig } from '../quickstart/config-text.ts'
 import { prepareLoad } from '../quickstart/load.ts'
 import { DATABASE, RECORD } from '../quickstart/names.ts'
 import { emptyReport } from '../quickstart/report.ts'
-import type { QuickstartSession } from '../quickstart/session.ts'
 import { type Cleanup, startStack } from '../quickstart/stack.ts'
 import { fillDatabase } from '../quickstart/steps-backup.ts'
 import { STREAMING_SETTINGS, startStreaming, streamWal } from '../quickstart/streaming.ts'
@@ -15,6 +14,7 @@ import { ensureToolbox } from '../toolbox/ensure.ts'
 import { type PgBouncer, startPgBouncer } from '../toolbox/pgbouncer.ts'
 import { freePort } from '../toolbox/ports.ts'
 import { ENGINES, QUICKSTART_PROGRAMS } from '../toolbox/programs.ts'
+import { cloneReplica, type ReplicaSession } from './replicas.ts'
 import { addBallast, addSlowSources } from './slow-backups.ts'
 
 /** PgBouncer's `dns_max_ttl`. It is shorter than any switch, so that it sets no lower limit for the script's outage. */
@@ -23,7 +23,7 @@ export const POOLER_DNS_CACHE_MS = 100
 /** Two segments, so that a server soon recycles the WAL that no slot keeps. */
 const SMALL_WAL = { min_wal_size: '32MB', max_wal_size: '32MB' }
 
-export interface RoundsSession extends QuickstartSession {
+export interface RoundsSession extends ReplicaSession {
   pooler: PgBouncer
   archive: 'pgbackrest' | 'stream'
 }
@@ -69,12 +69,22 @@ export async function startRoundsSession(
   const pooler = await startPgBouncer({ port, dns: stack.dns.server, database, settings })
   cleanup.add(pooler.stop)
   const { primary, standby } = stack.pair
-  const session = { ...options, stack, pooler, report: emptyReport(), writerLog: '', primary, standby }
+  const session = {
+    ...options,
+    stack,
+    pooler,
+    report: emptyReport(),
+    writerLog: '',
+    primary,
+    standby,
+    replicas: new Map(),
+  }
   await registerSearchAttributes(stack.client)
   await fillDatabase(session)
   await addBallast(session)
   await prepareLoad(session)
   if (isStreamed) await startStreaming(stack)
+  if (isStreamed) for (const site of [primary, standby]) await cloneReplica(session, site)
   return session
 }
 

@@ -1,6 +1,7 @@
 /**
  * One round with streamed WAL and an asynchronous standby: two planned switches, or two crashes with a rebuild after
- * each. A moment of each timeline is then restored, and compared with the client's log.
+ * each. A moment of each timeline is then restored, and compared with the client's log. Each site has a cascading replica,
+ * which must have the primary's rows after each switch.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import type { FailoverReport, StandbyReport } from '../../src/contract/failover.ts'
@@ -17,6 +18,7 @@ import { awaitWrites, findMissingIds, readWriterLog } from '../quickstart/writer
 import { assertNoInactiveSlots, assertSinglePrimary } from './guarantees.ts'
 import { type ClientOutage, measureSwitch } from './measure-switch.ts'
 import type { Random } from './random.ts'
+import { assertReplicaHasRows, assertReplicaIsReported, cloneReplica } from './replicas.ts'
 import { assertNoClientErrors, beginRound, type RoundOptions, runApproved, startApproved } from './round.ts'
 import type { RoundsSession } from './setup.ts'
 import { startSlowBackups } from './slow-backups.ts'
@@ -62,6 +64,7 @@ export async function runStreamedRound(session: RoundsSession, options: RoundOpt
     const lagSeconds = mode !== 'killed, standby cut off' ? 0 : round === 2 ? 60 : 3 + random(10)
     const result = await switchOnce(session, { round, isReturn, mode, lagSeconds, random }, lostIds)
     session.say(`round ${round}: ${formatSwitch(result)}`)
+    await assertReplicaIsReported(session)
     switches.push(result)
   }
   await backups?.end()
@@ -83,11 +86,11 @@ function chooseCrash(round: number, isReturn: boolean, random: Random): Crash {
   return random(2) === 0 ? 'killed' : 'killed, standby cut off'
 }
 
-/** Waits until the standby and the receiver have every commit so far. */
+/** Waits until the standby, the receiver and the primary's own replica have every commit so far. */
 async function awaitReplicas({ primary }: RoundsSession): Promise<void> {
   const [row] = await primary.query('select pg_current_wal_flush_lsn() as lsn')
   const sql = `select from pg_stat_replication where write_lsn >= '${row?.['lsn']}'`
-  await until(async () => (await primary.query(sql)).length >= 2, { timeoutMs: 180_000, label: 'the replicas' })
+  await until(async () => (await primary.query(sql)).length >= 3, { timeoutMs: 180_000, label: 'the replicas' })
 }
 
 interface SwitchOptions extends Pick<StreamedSwitch, 'mode' | 'lagSeconds'>, Pick<RoundOptions, 'round' | 'random'> {
@@ -103,6 +106,7 @@ async function switchOnce(session: RoundsSession, options: SwitchOptions, lostId
     return undefined
   }
   const { result: crashedAt, outage } = await measureSwitch(session, switchSites)
+  await assertReplicaHasRows(session, session.primary)
 
   const { acknowledged } = await readWriterLog(session.writerLog)
   const lost = findMissingIds(acknowledged, await readWrittenIds(session.primary)).filter((id) => !lostIds.has(id))
@@ -110,6 +114,7 @@ async function switchOnce(session: RoundsSession, options: SwitchOptions, lostId
   if (crashedAt === undefined) {
     if (lost.length > 0) throw new Error(`a planned switch lost ${lost.length} acknowledged writes`)
     assertNoClientErrors(outage, 'the switch')
+    await assertReplicaHasRows(session, session.standby)
     return { mode, outage, lagSeconds, lost: { writes: 0, seconds: 0 } }
   }
 
@@ -122,6 +127,10 @@ async function switchOnce(session: RoundsSession, options: SwitchOptions, lostId
   const { method, lostWrites } = await rebuildStandby(session, round)
   if (!lostWrites.known || lostWrites.transactions < lost.length)
     throw new Error(`${lost.length} writes were lost, but the export has ${lostWrites.transactions} transactions`)
+
+  // The replica of the crashed primary may have WAL beyond the fork, and PostgreSQL cannot take that back.
+  await cloneReplica(session, session.standby)
+  await assertReplicaHasRows(session, session.standby)
   return { mode, outage, lagSeconds, lost: { writes: lost.length, seconds }, rebuild: method }
 }
 
