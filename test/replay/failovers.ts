@@ -20,6 +20,7 @@ const noApproval = { approvals: { count: 0, withinMs: 1 } }
 const by = { actor: 'bo', reason: 'looks right' }
 const FAILOVER = { group: 'shop', mode: 'unplanned', reason: 'east is down', requestedBy: 'ana' }
 const FAILBACK = { group: 'shop', reason: 'east is back', requestedBy: 'ana' }
+const REPLICA = { name: 'reports', address: '10.0.0.7', slot: null }
 export const fail = async () => {
   throw nonRetryableFailure('SPACE_SHORT', 'the disk is full')
 }
@@ -83,6 +84,16 @@ export function failovers(): Scenario[] {
         await parkedAt(run, 'pause')
         await run.executeUpdate(resume, { args: [by] })
       },
+    },
+    {
+      name: 'failover-replicas',
+      type: 'failover',
+      input: FAILOVER,
+      fakes: failoverGroupFakes(
+        { replicas: [REPLICA] },
+        { awaitReplicas: async () => [{ ...REPLICA, state: 'following' }] },
+      ),
+      meanwhile: approval,
     },
     {
       name: 'failover-attested',
