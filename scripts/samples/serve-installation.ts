@@ -34,7 +34,7 @@ export async function serveInstallation(installation: SampleInstallation): Promi
     catalog: async (repository) => createCatalog(installation, page.config, repository),
   })
   for (const [view, render] of Object.entries(SAMPLE_PAGES))
-    page.server.get(`/samples/${view}`, async ({ person }, reply) =>
+    page.server.get(`/samples/${view}`, { config: { effect: 'reads' } }, async ({ person }, reply) =>
       sendHtml(reply, render({ person, once: new Date().toISOString() })),
     )
   return page

@@ -6,7 +6,7 @@ import type { ZodTypeProvider } from 'fastify-type-provider-zod'
 import { z } from 'zod'
 import { listPointsWithForks } from '../monitoring/status/archived-timelines.ts'
 import { nameSchema } from './pages/lists.ts'
-import { requireRoleToConfirm, roleToStart, roleToUpdate, toActor, type UpdateName } from './roles.ts'
+import { requireRoleToConfirm, toActor, type UpdateName } from './roles.ts'
 import { getConfigEntry, getSourceConfig } from '../config/lookup.ts'
 import { includeIfRetired } from '../config/discovery/retired-sources.ts'
 import { confirmationInput } from '../contract/decisions.ts'
@@ -37,6 +37,7 @@ import { startRunAs } from './start-run.ts'
 import { getUpdateBodySchema, updateRunAs } from './update-run.ts'
 import { showRunTo } from './run-rows.ts'
 import { time } from '../contract/input-fields.ts'
+import { READS, UPDATE_EFFECTS, WORKFLOW_EFFECTS } from './effects.ts'
 
 /** The dependencies of the route handlers. */
 export interface WebContext {
@@ -66,10 +67,12 @@ function addInstanceRoutes(server: FastifyInstance, { client, config }: Pick<Web
     querystring: z.object({ source: z.string().optional() }),
     response: { 200: instanceListingSchema },
   }
-  server.withTypeProvider<ZodTypeProvider>().get('/api/v1/instances', { schema }, async ({ query: { source } }) => {
-    if (source !== undefined) getConfigEntry('source', config.sources, source)
-    return listInstances(await client(), config, source)
-  })
+  server
+    .withTypeProvider<ZodTypeProvider>()
+    .get('/api/v1/instances', { ...READS, schema }, async ({ query: { source } }) => {
+      if (source !== undefined) getConfigEntry('source', config.sources, source)
+      return listInstances(await client(), config, source)
+    })
 }
 
 const POINT_TAGS = ['Recovery points']
@@ -92,7 +95,7 @@ function addBackupRoutes(server: FastifyInstance, context: WebContext): void {
     summary: 'Show the state of all sources and failover groups',
     response: { 200: responses.statusResponse },
   }
-  api.get('/api/v1/status', { schema: overview }, () => state.read())
+  api.get('/api/v1/status', { ...READS, schema: overview }, () => state.read())
 
   const status = {
     tags: POINT_TAGS,
@@ -100,7 +103,7 @@ function addBackupRoutes(server: FastifyInstance, context: WebContext): void {
     querystring: z.object({ source: z.string().optional() }),
     response: { 200: responses.backupStatusResponse },
   }
-  api.get('/api/v1/admin/backup/status', { schema: status }, async ({ query: { source } }) => {
+  api.get('/api/v1/admin/backup/status', { ...READS, schema: status }, async ({ query: { source } }) => {
     if (source !== undefined) getConfigEntry('source', config.sources, source)
     const { at, health, reasons, sources, runs } = await state.read()
     const backups = runs.filter(({ type }) => type === 'backup')
@@ -116,7 +119,7 @@ function addBackupRoutes(server: FastifyInstance, context: WebContext): void {
     querystring: pointFilterSchema,
     response: { 200: responses.pointListResponse },
   }
-  api.get('/api/v1/admin/backups', { schema: list }, async ({ query }) => {
+  api.get('/api/v1/admin/backups', { ...READS, schema: list }, async ({ query }) => {
     const { source, kind, tag, verified, after, limit } = query
     if (source !== undefined) getSourceConfig(await includeIfRetired(services, config, source), source)
     const { points, byRepository, problems } = await listPointsWithForks(context, source)
@@ -148,7 +151,7 @@ function addBackupRoutes(server: FastifyInstance, context: WebContext): void {
     params: point,
     response: { 200: responses.pointResponse },
   }
-  api.get('/api/v1/admin/backups/:source/:id', { schema: show }, async ({ params: { source, id } }) => {
+  api.get('/api/v1/admin/backups/:source/:id', { ...READS, schema: show }, async ({ params: { source, id } }) => {
     getSourceConfig(await includeIfRetired(services, config, source), source)
     const { catalog, manifest, digest, repository, others } = await openPoint(services, config, { source, id })
     const [verifications, holds] = await Promise.all([
@@ -180,7 +183,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     querystring: runFilterSchema,
     response: { 200: responses.runListResponse },
   }
-  api.get('/api/v1/runs', { schema: list }, async ({ query }) => {
+  api.get('/api/v1/runs', { ...READS, schema: list }, async ({ query }) => {
     const runs = await findRuns(await client(), query)
     return { runs, before: runs.length === query.limit ? runs.at(-1)?.startedAt : undefined }
   })
@@ -191,7 +194,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     params: runParamsSchema,
     response: { 200: responses.runResponse },
   }
-  api.get('/api/v1/runs/:run', { schema: show }, async ({ params: { run }, person }) =>
+  api.get('/api/v1/runs/:run', { ...READS, schema: show }, async ({ params: { run }, person }) =>
     showRunTo(person, await describeRunNow(await client(), run)),
   )
 
@@ -206,7 +209,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
       ),
     },
   }
-  api.get('/api/v1/runs/:run/events', { schema: events }, async ({ params: { run } }, reply) => {
+  api.get('/api/v1/runs/:run/events', { ...READS, schema: events }, async ({ params: { run } }, reply) => {
     await streamRunEvents(await client(), run, reply, config.access)
   })
 
@@ -218,7 +221,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
   }
   api.post(
     '/api/v1/runs/:run/cancel',
-    { schema: cancel, config: { role: 'operator' } },
+    { schema: cancel, config: { effect: 'operates' } },
     async ({ params: { run } }, reply) => {
       await cancelRun(await client(), run)
       return reply.code(202).send({ run, cancelRequested: true })
@@ -234,7 +237,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
   }
   api.post(
     '/api/v1/runs/:run/confirm',
-    { schema: confirm, config: { role: 'operator' } },
+    { schema: confirm, config: { effect: 'operates' } },
     async ({ params: { run }, body, person }) => {
       await confirmRun(
         await client(),
@@ -262,7 +265,7 @@ function addRunRoutes(server: FastifyInstance, { client, config }: Pick<WebConte
     }
     api.post(
       `/api/v1/runs/:run/${toKebabCase(update)}`,
-      { schema, config: { role: roleToUpdate(update) } },
+      { schema, config: { effect: UPDATE_EFFECTS[update] } },
       (request) =>
         updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body }),
     )
@@ -348,7 +351,7 @@ function addStartRoutes(server: FastifyInstance, context: WebContext): void {
     }
     api.post(
       `/api/v1/admin/${toKebabCase(type)}`,
-      { schema, config: { role: roleToStart(type) } },
+      { schema, config: { effect: WORKFLOW_EFFECTS[type] } },
       async (request, reply) => {
         const { person, body, headers } = request
         const { workflowId } = await startRunAs(

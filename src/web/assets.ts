@@ -15,7 +15,7 @@ export const readStyleSheet = (): string =>
 /** Registers a route for each asset. Assets need no authentication, because the sign-in page uses them. */
 export function addAssets(server: FastifyInstance): void {
   const serve = (path: string, type: string, text: string) =>
-    server.get(path, { config: { open: true } }, (_, reply) => reply.type(type).send(text))
+    server.get(path, { config: { effect: 'public' } }, (_, reply) => reply.type(type).send(text))
   serve('/style.css', 'text/css', readStyleSheet())
   serve('/live.js', 'text/javascript', readAsset('live.js'))
   serve('/back.js', 'text/javascript', readAsset('back.js'))

@@ -4,12 +4,12 @@
  */
 import { timingSafeEqual } from 'node:crypto'
 import { Socket } from 'node:net'
-import type { FastifyInstance, FastifyRequest } from 'fastify'
+import type { FastifyInstance, FastifyRequest, RouteOptions } from 'fastify'
 import type { Config } from '../config/schema.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
-import type { Role } from '../contract/queues-and-roles.ts'
 import { errors } from '../core/errors.ts'
 import { isFromOwner } from '../util/process/socket-owner.mjs'
+import { EFFECT_RULES, type RequestEffect } from './effects.ts'
 import { findOidcRole } from './oidc-users.ts'
 import { type Principal, requireRole } from './roles.ts'
 import { readSession } from './sessions.ts'
@@ -18,12 +18,8 @@ import '@fastify/cookie'
 
 declare module 'fastify' {
   interface FastifyContextConfig {
-    /** The role that the route requires. Defaults to `viewer`. */
-    role?: Role
-    /** If set, the route needs no authentication. */
-    open?: true
-    /** If set, the route is protected against cross-site requests even if its method is GET. */
-    hasSideEffects?: true
+    /** What the route does, which determines its role. The server does not start if a route lacks it. */
+    effect?: RequestEffect
   }
   interface FastifyRequest {
     person: Principal
@@ -41,12 +37,14 @@ export function addAuthentication(
   { access, failoverGroups }: Pick<Config, 'access' | 'failoverGroups'>,
 ): void {
   const hasGroups = Object.keys(failoverGroups).length > 0
+  requireDeclaredEffects(server)
   server.decorateRequest('person')
   server.addHook('onRequest', async (request, reply) => {
     refuseTokenInUrl(request)
-    refuseCrossSiteRequest(request)
-    const { config } = request.routeOptions
-    if (config.open) return
+    // Only the handler of unknown paths declares no effect.
+    const { role, hasSideEffects } = EFFECT_RULES[request.routeOptions.config.effect ?? 'reads']
+    refuseCrossSiteRequest(request, hasSideEffects)
+    if (role === undefined) return
     const person = await authenticateRequest(request, access)
     if (person) {
       request.person = { ...person, hasGroups }
@@ -54,7 +52,7 @@ export function addAuthentication(
         throw errors.permissionDenied(`The token of ${person.name} is for an agent, and is valid only for /mcp`, {
           object: person.name,
         })
-      return requireRole(person, config.role ?? 'viewer', `${request.method} ${request.url.split('?')[0]}`)
+      return requireRole(person, role, `${request.method} ${request.url.split('?')[0]}`)
     }
     // Some HTTP libraries accept HTML by default, and would take the sign-in page for a successful response of the API.
     if (
@@ -64,6 +62,21 @@ export function addAuthentication(
     )
       return reply.redirect(`/sign-in?next=${encodeURIComponent(request.url)}`, 303)
     throw errors.unauthenticated('The request has no valid token')
+  })
+}
+
+/** Fails the start of the server if a route declares no effect, or claims to only read although it is no GET. */
+function requireDeclaredEffects(server: FastifyInstance): void {
+  const routes: RouteOptions[] = []
+  server.addHook('onRoute', (route) => void routes.push(route))
+  server.addHook('onReady', async () => {
+    const isDeclared = ({ method, config: { effect } = {} }: RouteOptions) =>
+      effect === 'reads' ? [method].flat().every((name) => name === 'GET' || name === 'HEAD') : effect !== undefined
+    const route = routes.find((route) => !isDeclared(route))
+    if (route)
+      throw errors.unexpected(`The route ${route.method} ${route.url} must declare its effect in config.effect`, {
+        object: route.url,
+      })
   })
 }
 
@@ -132,8 +145,8 @@ function refuseTokenInUrl({ url }: FastifyRequest): void {
  * Prevents cross-site request forgery: state-changing requests must come from the same origin or from a non-browser
  * client.
  */
-function refuseCrossSiteRequest({ method, headers, routeOptions }: FastifyRequest): void {
-  if ((method === 'GET' || method === 'HEAD') && !routeOptions.config.hasSideEffects) return
+function refuseCrossSiteRequest({ method, headers }: FastifyRequest, hasSideEffects: boolean): void {
+  if ((method === 'GET' || method === 'HEAD') && !hasSideEffects) return
   const site = headers['sec-fetch-site']
   const isCrossSite =
     site === undefined

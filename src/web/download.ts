@@ -33,7 +33,7 @@ type PointRequest = FastifyRequest<{ Params: z.infer<typeof paramsSchema> }>
  * Agents are refused earlier, because their tokens are valid only for MCP. A HEAD request must not start an audited
  * download.
  */
-const ROUTE_OPTIONS = { config: { role: 'admin' }, exposeHeadRoute: false } as const
+const ROUTE_OPTIONS = { config: { effect: 'administers' }, exposeHeadRoute: false } as const
 
 /**
  * Returns true if the web UI should offer the download. A recovery point with a `label` has its data in pgBackRest's
@@ -67,8 +67,7 @@ export function addDownloadRoutes(server: FastifyInstance, context: DownloadCont
       ),
     },
   }
-  const config = { ...ROUTE_OPTIONS.config, hasSideEffects: true } as const
-  routes.get('/api/v1/admin/backups/:source/:id/download', { ...ROUTE_OPTIONS, config, schema }, (request, reply) =>
+  routes.get('/api/v1/admin/backups/:source/:id/download', { ...ROUTE_OPTIONS, schema }, (request, reply) =>
     send(request, reply, request.query.format),
   )
 
@@ -79,8 +78,10 @@ export function addDownloadRoutes(server: FastifyInstance, context: DownloadCont
     { ...page, schema: { ...page.schema, body: formSchema } },
     (request, reply) => send(request, reply, request.body?.format || undefined),
   )
-  routes.get('/sources/:source/points/:id/download', page, async (request, reply) =>
-    sendHtml(reply, downloadPage(await prepare(context, request, reply), request.person)),
+  routes.get(
+    '/sources/:source/points/:id/download',
+    { ...page, config: { effect: 'offers-download' } },
+    async (request, reply) => sendHtml(reply, downloadPage(await prepare(context, request, reply), request.person)),
   )
 }
 

@@ -6,6 +6,7 @@ import type { Config } from '../config/schema.ts'
 import type { Overview } from '../monitoring/status/health.ts'
 import type { RefreshingCache } from '../util/concurrency/cache.ts'
 import { authenticateRequest } from './authentication.ts'
+import { READS } from './effects.ts'
 
 const KEEP_ALIVE_MS = 25_000
 
@@ -44,7 +45,7 @@ export function addEventsRoute(
   state: RefreshingCache<Overview>,
   access: Config['access'],
 ): void {
-  server.get<{ Querystring: { seen?: string } }>('/events', ({ query }, reply) => {
+  server.get<{ Querystring: { seen?: string } }>('/events', READS, ({ query }, reply) => {
     const send = startEventStream(reply, access)
     reply.raw.write(': watching\n\n')
     // `seen` is the version that the page rendered, so changes made before this connection are reported too.

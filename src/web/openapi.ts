@@ -9,6 +9,7 @@ import { jsonSchemaTransform, validatorCompiler } from 'fastify-type-provider-zo
 import { z } from 'zod'
 import { VERSION } from '../core/version.ts'
 import { PROBLEM_TITLES, problemSchema } from './errors.ts'
+import { READS } from './effects.ts'
 
 const DESCRIPTION =
   'Errors are `application/problem+json` with a code and the next step. Responses may have more fields than are listed here.'
@@ -43,8 +44,13 @@ export async function addOpenApi(server: FastifyInstance): Promise<void> {
     transformObject: (document) =>
       'openapiObject' in document ? completeResponses(document.openapiObject) : document.swaggerObject,
   })
-  server.get('/api/v1/openapi.json', { schema: { hide: true } }, async () => server.swagger())
-  await server.register(swaggerUi, { routePrefix: '/api/docs', staticCSP: true })
+  server.get('/api/v1/openapi.json', { ...READS, schema: { hide: true } }, async () => server.swagger())
+  await server.register(async (scope) => {
+    scope.addHook('onRoute', (route) => {
+      route.config = { ...route.config, ...READS.config }
+    })
+    await scope.register(swaggerUi, { routePrefix: '/api/docs', staticCSP: true })
+  })
 }
 
 /** Adds the error responses to each operation, and allows additional fields in its other responses. */

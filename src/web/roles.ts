@@ -4,6 +4,7 @@ import { ROLES, type Role } from '../contract/queues-and-roles.ts'
 import type { UPDATES } from '../contract/updates-and-signals.ts'
 import { errors } from '../core/errors.ts'
 import type { Authentication } from '../core/person-names.ts'
+import { EFFECT_RULES, type RequestEffect, UPDATE_EFFECTS, WORKFLOW_EFFECTS } from './effects.ts'
 
 /** The authenticated user or agent. The name is recorded in the workflow history and in the audit log. */
 export interface Principal {
@@ -20,21 +21,8 @@ export interface Principal {
 /** Returns the fields that identify the user in a workflow update. */
 export const toActor = ({ name, by }: Principal) => ({ actor: name, authentication: by })
 
-/**
- * The workflows that require the admin role. They delete recovery points, allow their deletion, change who can decrypt
- * them, sign outside data as a backup, drop a kept database, or replace live data without a safety backup.
- */
-const ADMIN_WORKFLOWS: readonly WorkflowType[] = [
-  'deleteRecoveryPoint',
-  'dropKeptDatabase',
-  'holdRecoveryPoint',
-  'retention',
-  'rotateKeys',
-  'importBackups',
-  'recoverSite',
-]
 /** Returns the lowest role that may start a workflow of this type. */
-export const roleToStart = (type: WorkflowType): Role => (ADMIN_WORKFLOWS.includes(type) ? 'admin' : 'operator')
+export const roleToStart = (type: WorkflowType): Role => EFFECT_RULES[WORKFLOW_EFFECTS[type]].role
 
 /** Throws PERMISSION_DENIED if the input has an option that requires the admin role, and the user lacks that role. */
 export function requireRoleForInput(person: Principal, type: WorkflowType, input: Record<string, unknown> = {}): void {
@@ -57,13 +45,15 @@ export function requireRoleForInput(person: Principal, type: WorkflowType, input
 
 /** The name of a workflow update that an operator can send, such as `approve` or `pause`. */
 export type UpdateName = keyof typeof UPDATES
-/** The workflow updates that require the approver role, because they review another person's request. */
-const APPROVER_UPDATES: readonly UpdateName[] = ['approve', 'reject', 'attestFenced']
 /** Returns the lowest role that may send this update to a run. */
-export const roleToUpdate = (update: UpdateName): Role => (APPROVER_UPDATES.includes(update) ? 'approver' : 'operator')
+export const roleToUpdate = (update: UpdateName): Role => EFFECT_RULES[UPDATE_EFFECTS[update]].role
 
 /** Returns true if the user's role is at least the role `needed`. */
 export const hasRole = ({ role }: Principal, needed: Role): boolean => ROLES.indexOf(role) >= ROLES.indexOf(needed)
+
+/** Returns true if the user's role allows requests with this effect. */
+export const canCause = (person: Principal, effect: RequestEffect): boolean =>
+  hasRole(person, EFFECT_RULES[effect].role ?? 'viewer')
 
 /** Returns true if the user may see the data in backups: by a download, in sample rows, or through a condition. */
 export const canReadRows = (person: Principal): boolean => hasRole(person, 'admin') && !person.agent

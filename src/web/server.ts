@@ -10,6 +10,7 @@ import { problemPage, toHttpProblem } from './errors.ts'
 import { sendHtml } from './pages/layout.ts'
 import { addAuthentication } from './authentication.ts'
 import { addSignInRoutes } from './sign-in.ts'
+import { READS } from './effects.ts'
 
 const SECURITY_HEADERS = {
   'content-security-policy':
@@ -47,12 +48,12 @@ export async function createWebServer(context: WebContext): Promise<FastifyInsta
   addPageRoutes(server, context)
   addFormRoutes(server, context)
   addMcpRoute(server, context)
-  server.get('/metrics', async (_, reply) => {
+  server.get('/metrics', READS, async (_, reply) => {
     const { renderMetrics } = await import('./metrics.ts')
     const { contentType, text } = await renderMetrics(await context.state.read(MAX_SCRAPE_WAIT_MS))
     return reply.type(contentType).send(text)
   })
-  server.get('/healthz', { config: { open: true } }, async (_, reply) => {
+  server.get('/healthz', { config: { effect: 'public' } }, async (_, reply) => {
     const problems = context.listProblems?.() ?? []
     return problems.length === 0 ? { ok: true } : reply.code(503).send({ ok: false, problems })
   })
@@ -70,7 +71,7 @@ function sendError(error: unknown, { headers, method, url, person }: FastifyRequ
 
 /** Serves MCP over HTTP at /mcp. Every caller is treated as an agent, with the role of its token. */
 function addMcpRoute(server: FastifyInstance, { config, services, client, state }: WebContext): void {
-  server.all('/mcp', async ({ raw, body, person, protocol, host }, reply) => {
+  server.all('/mcp', { config: { effect: 'dispatches' } }, async ({ raw, body, person, protocol, host }, reply) => {
     const agent = { ...person, agent: true } as const
     const context = {
       config,

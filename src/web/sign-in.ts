@@ -24,8 +24,8 @@ type Access = Config['access']
 type Fields = Record<string, unknown> | undefined
 
 const MONTH_SECONDS = 30 * 86_400
-const OPEN = { config: { open: true } } as const
-const OPEN_AND_LIMITED = { config: { open: true, rateLimit: { max: 10, timeWindow: '1 minute' } } } as const
+const OPEN = { config: { effect: 'public' } } as const
+const OPEN_AND_LIMITED = { config: { effect: 'public', rateLimit: { max: 10, timeWindow: '1 minute' } } } as const
 
 /** Registers `/sign-in`, the routes below it, and `/sign-out`. */
 export function addSignInRoutes(server: FastifyInstance, { access }: Pick<Config, 'access'>): void {
@@ -74,7 +74,7 @@ const ATTEMPT_SECONDS = 15 * 60
 function addOidcRoutes(server: FastifyInstance, access: Access, oidc: OidcConfig): void {
   // Each request contacts the provider. The limit is higher than for tokens, because all users behind a proxy share one
   // address.
-  const options = { config: { open: true, rateLimit: { max: 60, timeWindow: '1 minute' } } } as const
+  const options = { config: { effect: 'public', rateLimit: { max: 60, timeWindow: '1 minute' } } } as const
   server.get<{ Querystring: Fields }>('/sign-in/oidc', options, async ({ query }, reply) => {
     const next = toLocalPath(query?.['next'])
     try {

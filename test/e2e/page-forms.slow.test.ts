@@ -399,7 +399,7 @@ describe('with fake activities', () => {
     const observe = () => ({ groups: [{ group: 'shop', command: '' }] })
     page = await openSamplePage(observe, { config: ORDERS_CONFIG, client: async () => stage.client })
     page.config.failoverGroups['shop'] = { sites: {} } as never
-    page.server.get('/restore-time', ({ person }, reply) =>
+    page.server.get('/restore-time', { config: { effect: 'reads' } }, ({ person }, reply) =>
       reply.type('text/html').send(SAMPLE_PAGES['restore-time']?.({ person, once: new Date().toISOString() })),
     )
     url = await page.server.listen({ port: 0, host: '127.0.0.1' })

@@ -180,7 +180,12 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     })
     await page.goto(new URL('/sources/orders/tables?table=public.clicks', link).href)
     await expectAccessible(page)
-    for (const name of ['Preview the undo', 'Preview the old values', 'Copy back to the live database'])
+    for (const name of [
+      'Search the WAL',
+      'Preview the undo',
+      'Preview the old values',
+      'Copy back to the live database',
+    ])
       await page.getByRole('button', { name }).click()
     await page.getByText('A safety backup of the live data is taken first').waitFor()
   })

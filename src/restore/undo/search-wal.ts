@@ -18,6 +18,7 @@ import { readHistory } from '../../monitoring/status/read-history.ts'
 import { withLiveSession } from '../../postgres/restore/restore-sessions.ts'
 import { toWalXid } from '../../postgres/replication/wal-files.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
+import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { describeWindowEnd } from '../history/choose-route.ts'
 import { findLastWindow, type HistoryWindow, isOfCluster, type RecoveryHistory } from '../history/recovery-history.ts'
 import { openPoint, type ReplayJob, withBaseBackup } from '../wal/dump-from-wal.ts'
@@ -149,10 +150,16 @@ export async function listTableTransactions(
   query: MistakeQuery,
 ): Promise<TableTransactions | undefined> {
   const settings = context.config.sources[query.source]
-  if (!settings || getTraits(settings).walSource === undefined) return undefined
-  const dir = join(tmpdir(), TEMPORARY_PREFIX + randomUUID())
+  const walSource = settings && getTraits(settings).walSource
+  if (!settings || walSource === undefined) return undefined
+
+  // The scratch directory of the physical source may exist only on its host.
+  const { host, scratchDir } = context.config.sources[walSource] ?? {}
+  const isLocal = scratchDir !== undefined && (host === undefined || (await pathExists(scratchDir)))
+  const root = settings.scratchDir ?? (isLocal ? scratchDir : tmpdir())
+  const dir = join(root, TEMPORARY_PREFIX + randomUUID())
   try {
-    await removeAbandonedDirs(tmpdir(), TEMPORARY_PREFIX)
+    await removeAbandonedDirs(root, TEMPORARY_PREFIX)
     const { search, proposed } = await searchWal({ ...context, dir }, await readHistory(context, query.source), query)
     return { ...search, proposed: proposed.find(({ table }) => table)?.xid }
   } catch (error) {

@@ -17,7 +17,6 @@ import {
   backupSourceParameter,
   MAX_WAIT_MS,
   type McpContext,
-  READ_ONLY,
   resolveBackupSource,
   resolveSourceName,
   sourceParameter,
@@ -47,7 +46,7 @@ const backupResultSchema = z.object({
 
 /** Registers the tools that create and verify backups. */
 export function addBackupTools(addTool: AddTool, context: McpContext): void {
-  const backupTool = { output: backupResultSchema, operatorAction: 'take a backup' }
+  const backupTool = { output: backupResultSchema, effect: 'operates' } as const
   addTool('backup.create', {
     ...backupTool,
     description: 'Take a backup now, and verify it by restoring it to a private instance',
@@ -84,7 +83,7 @@ export function addBackupTools(addTool: AddTool, context: McpContext): void {
       checksum_valid: z.boolean().optional().describe('absent if the comparison of the checksums has not finished'),
       failures: z.array(z.string()).optional(),
     }),
-    operatorAction: 'verify a backup',
+    effect: 'operates',
     handle: async ({ source, backup_id }) =>
       verifyBackup(context, await resolveBackupSource(context, source, backup_id), backup_id),
   })
@@ -153,7 +152,7 @@ export function addListTools(addTool: AddTool, context: McpContext): void {
       limit: z.number().int().min(1).max(500).default(50),
     },
     output: z.object({ backups: z.array(listedBackupSchema), total_count: z.number() }),
-    annotations: READ_ONLY,
+    effect: 'reads',
     async handle({ source, backup_type, verified_only, limit }) {
       const { points } = await listPointsWithForks(
         context,
@@ -199,7 +198,7 @@ export function addListTools(addTool: AddTool, context: McpContext): void {
       verified_count: z.number(),
       unverified_count: z.number(),
     }),
-    annotations: READ_ONLY,
+    effect: 'reads',
     async handle(input) {
       const source = resolveSourceName(config, input.source)
       const { points } = await listRecoveryPoints(services, config, source)

@@ -74,8 +74,7 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
       safety_backup_id: z.string().optional(),
       connect: z.string().optional().describe('how to connect to the new instance'),
     }),
-    annotations: { destructiveHint: true },
-    operatorAction: 'restore',
+    effect: 'requests-loss',
     async handle({ source: name, backup_id: recoveryPoint, reason, new_instance, target_path: into }) {
       const source = await resolveBackupSource(context, name, recoveryPoint)
       const inPlace = !new_instance && into === undefined
@@ -100,8 +99,7 @@ export function addDestructiveTools(addTool: AddTool, context: McpContext): void
     description: 'Request the deletion of a backup. A person must confirm it',
     input: { source: backupSourceParameter, backup_id: z.string(), reason: reasonParameter },
     output: z.object({ ...requestFields, deleted_backup_id: z.string().optional() }),
-    annotations: { destructiveHint: true },
-    operatorAction: 'ask for a deletion',
+    effect: 'requests-loss',
     async handle({ source: name, backup_id: recoveryPoint, reason }) {
       const source = await resolveBackupSource(context, name, recoveryPoint)
       const run = await startAndWait(context, 'deleteRecoveryPoint', {

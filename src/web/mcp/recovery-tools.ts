@@ -12,7 +12,6 @@ import {
   backupSourceParameter,
   MAX_WAIT_MS,
   type McpContext,
-  READ_ONLY,
   resolveBackupSource,
   resolveSourceName,
   sourceParameter,
@@ -51,7 +50,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
       source: z.string().optional(),
       run: z.string().optional().describe('the ID of a run that another tool returned'),
     },
-    annotations: READ_ONLY,
+    effect: 'reads',
     async handle({ source: name, run }) {
       if (run !== undefined)
         return showRunTo({ ...context.person, agent: true }, await describeRun(await context.client(), run))
@@ -74,7 +73,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
       source: sourceParameter,
       moment: time.describe("such as 2026-01-15T12:00:00Z, a time from PostgreSQL's log, or '20m ago'"),
     },
-    annotations: READ_ONLY,
+    effect: 'reads',
     async handle({ source: name, moment }) {
       const source = resolveSourceName(config, name)
       const history = await readHistory(context, source)
@@ -105,10 +104,10 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
     description:
       "Show a table's row counts and column changes in all backups, and the transactions that deleted or updated most of its rows. Returns no rows",
     input: { source: sourceParameter, table: z.string().describe('such as public.orders') },
-    annotations: READ_ONLY,
+    effect: 'probes',
     async handle({ source: name, table }) {
       const source = resolveSourceName(config, name)
-      const wal = await searchTableBriefly(context, { source, table }, AbortSignal.timeout(MAX_WAIT_MS))
+      const wal = await searchTableBriefly(context, context.person, { source, table }, AbortSignal.timeout(MAX_WAIT_MS))
       return readTableReport(services, config, source, table, wal)
     },
   })
@@ -116,7 +115,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
   addTool('backup.diff', {
     description: 'Compare two backups of a source: files, sizes and row counts that changed',
     input: { source: backupSourceParameter, backup_id_a: z.string(), backup_id_b: z.string() },
-    annotations: READ_ONLY,
+    effect: 'reads',
     async handle({ source: name, backup_id_a, backup_id_b }) {
       const source = await resolveBackupSource(context, name, backup_id_a, backup_id_b)
       return diffRecoveryPoints(services, config, { source }, [backup_id_a, backup_id_b])
@@ -126,8 +125,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
   addTool('failover.readiness', {
     description: 'Run the readiness checks of a failover, without changing anything',
     input: { group: z.string() },
-    annotations: READ_ONLY,
-    operatorAction: 'run the checks',
+    effect: 'probes',
     async handle({ group }) {
       const run = await startAndWait(context, 'evaluateReadiness', { group })
       return { run: run.run, ...(unwrapRunResult(run) ?? { running: true }) }

@@ -18,6 +18,7 @@ import { startRunAs } from '../start-run.ts'
 import { requireRole, type Principal } from '../roles.ts'
 import type { WebContext } from '../api.ts'
 import type { Overview } from '../../monitoring/status/health.ts'
+import { EFFECT_RULES, type RequestEffect } from '../effects.ts'
 
 export interface McpContext extends Omit<WebContext, 'state'> {
   overview(): Promise<Overview>
@@ -27,17 +28,21 @@ export interface McpContext extends Omit<WebContext, 'state'> {
   pageUrl?: string
 }
 
+/** The MCP annotations of each effect that a tool can have. */
+const ANNOTATIONS = {
+  reads: { readOnlyHint: true },
+  probes: { readOnlyHint: true },
+  operates: undefined,
+  'requests-loss': { destructiveHint: true },
+} satisfies Partial<Record<RequestEffect, ToolAnnotations | undefined>>
+
 interface Tool<Input extends z.ZodRawShape> {
   description: string
   input: Input
   /** The schema of the tool's result. By default, any object is accepted. */
   output?: z.ZodObject
-  annotations?: ToolAnnotations
-  /**
-   * The tool's action as a verb phrase for the permission error, such as `take a backup`. If set, the tool requires the
-   * operator role.
-   */
-  operatorAction?: string
+  /** What the tool does, which determines the role that it requires and its annotations. */
+  effect: keyof typeof ANNOTATIONS
   handle(input: z.output<z.ZodObject<Input>>): Promise<object>
 }
 
@@ -49,11 +54,12 @@ export type AddTool = <Input extends z.ZodRawShape>(name: string, tool: Tool<Inp
  * into an error result with a hint for the agent.
  */
 export function createToolRegistrar(server: McpServer, person: Principal): AddTool {
-  return (name, { description, input, output = z.looseObject({}), annotations, operatorAction, handle }) => {
+  return (name, { description, input, output = z.looseObject({}), effect, handle }) => {
+    const annotations = ANNOTATIONS[effect]
     const inputSchema: z.ZodObject = z.object(input)
     server.registerTool(name, { description, inputSchema, outputSchema: output, annotations }, async (values) => {
       try {
-        if (operatorAction) requireRole(person, 'operator', operatorAction)
+        requireRole(person, EFFECT_RULES[effect].role, `call ${name}`)
         return { structuredContent: { ...(await handle(values as never)) } }
       } catch (error) {
         const { code, message, next } = toFailure(error)
@@ -62,9 +68,6 @@ export function createToolRegistrar(server: McpServer, person: Principal): AddTo
     })
   }
 }
-
-/** The MCP annotations that mark a tool as read-only. */
-export const READ_ONLY = { readOnlyHint: true }
 
 /** The schema of the optional `source` parameter of MCP tools. {@link resolveSourceName} supplies the default. */
 export const sourceParameter = z.string().optional().describe('the source; required if there are several')

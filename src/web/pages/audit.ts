@@ -14,12 +14,13 @@ import { badge, emptyState, notice, OUTCOME_BADGES, pageHeading, panel, renderTa
 import { renderPage, sendHtml } from './layout.ts'
 import { pageNumber, paginate, parseQuery, withQuery } from './lists.ts'
 import { runName } from '../../results/run-name.ts'
+import { READS } from '../effects.ts'
 
 const PAGE_SIZE = 25
 
 /** Registers the route of the audit log. */
 export function addAuditPage(server: FastifyInstance, { config, services }: WebContext): void {
-  server.get('/audit', async ({ query, person }, reply) => {
+  server.get('/audit', READS, async ({ query, person }, reply) => {
     const { page } = parseQuery(z.object({ page: pageNumber }), query)
     const { keys, unreachable } = await listAuditRecords(services, config, page * PAGE_SIZE + 1)
     const notices = Object.entries(unreachable).map(([repository, message]) =>

@@ -11,6 +11,7 @@ import { actionBar, badge, emptyState, notice, pageHeading, panel, renderNextSte
 import { postForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { parseQuery } from './lists.ts'
+import { READS } from '../effects.ts'
 
 /**
  * Registers `/diagnostics` and its forms. The checks write test objects and show paths and hosts, so a viewer may not
@@ -18,8 +19,8 @@ import { parseQuery } from './lists.ts'
  */
 export function addDiagnosticsPage(server: FastifyInstance, { config, services }: WebContext): void {
   const { channels } = config.notifications
-  const options = { config: { role: 'operator', rateLimit: { max: 10 } } } as const
-  server.get('/diagnostics', async ({ person }, reply) => sendHtml(reply, diagnosticsPage({ channels }, person)))
+  const options = { config: { effect: 'operates', rateLimit: { max: 10 } } } as const
+  server.get('/diagnostics', READS, async ({ person }, reply) => sendHtml(reply, diagnosticsPage({ channels }, person)))
   server.post('/diagnostics/doctor', options, async ({ person }, reply) => {
     const { runChecks } = await import('../../monitoring/doctor/doctor.ts')
     return sendHtml(reply, diagnosticsPage({ channels, checks: await runChecks(services, config) }, person))

@@ -20,6 +20,7 @@ import { renderPage, sendHtml } from './layout.ts'
 import { latestRunsPanel } from './runs.ts'
 import type { Health } from '../../monitoring/status/reason-codes.ts'
 import { runName } from '../../results/run-name.ts'
+import { READS } from '../effects.ts'
 
 const MODES = [
   ['planned', 'Planned: both sites are up, and nothing is lost'],
@@ -28,7 +29,7 @@ const MODES = [
 
 /** Registers the routes of the list of failover groups, and of a group's page. */
 export function addGroupPages(server: FastifyInstance, { state }: WebContext): void {
-  server.get('/groups', async ({ person }, reply) => {
+  server.get('/groups', READS, async ({ person }, reply) => {
     const overview = await state.read()
     const { groups, at } = overview
     const description =
@@ -44,7 +45,7 @@ export function addGroupPages(server: FastifyInstance, { state }: WebContext): v
     )
   })
 
-  server.get<{ Params: { name: string } }>('/groups/:name', async ({ params, person }, reply) => {
+  server.get<{ Params: { name: string } }>('/groups/:name', READS, async ({ params, person }, reply) => {
     const overview = await state.read()
     const group = getConfigEntry(
       'failover group',

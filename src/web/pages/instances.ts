@@ -20,10 +20,11 @@ import {
 } from './components.ts'
 import { type FormContext, startForm } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
+import { READS } from '../effects.ts'
 
 /** Registers `/instances`. The page does not refresh itself, because each request asks the workers. */
 export function addInstancesPage(server: FastifyInstance, { client, config }: WebContext): void {
-  server.get('/instances', async ({ person }, reply) =>
+  server.get('/instances', READS, async ({ person }, reply) =>
     sendHtml(
       reply,
       instancesPage(await listInstances(await client(), config), { person, once: new Date().toISOString() }),

@@ -16,6 +16,7 @@ import { renderPage, sendHtml } from './layout.ts'
 export function addKeptDatabasesPage(server: FastifyInstance, { config, services }: WebContext): void {
   server.get<{ Params: { source: string } }>(
     '/sources/:source/kept-databases',
+    { config: { effect: 'probes' } },
     async ({ params: { source }, person }, reply) => {
       const databases = await listKeptDatabases(services, config, source, () => services.liveConnection(source))
       return sendHtml(reply, keptDatabasesPage(source, databases, { person, once: new Date().toISOString() }))

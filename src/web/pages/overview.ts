@@ -46,6 +46,7 @@ import { siteLossPanel } from './site-loss.ts'
 import { HEALTHS } from '../../monitoring/status/reason-codes.ts'
 import { CONFIG_SOURCE } from '../../config/lookup.ts'
 import { runName } from '../../results/run-name.ts'
+import { READS } from '../effects.ts'
 
 /** The problems of at most this many sources are explained above the table. More sources than that get a filter. */
 const MAX_EXPLAINED = 6
@@ -76,7 +77,7 @@ export function addOverviewPage(server: FastifyInstance, context: WebContext): v
   const locations = Object.values(config.repositories).map(formatRepositoryLocation)
   const reminders = createKeyedCache<string | undefined>()
   const kitIntervalMs = Object.values(config.repositories).every(getLocalPath) ? 1 : KIT_CHECK_INTERVAL_MS
-  server.get('/', async ({ query, person }, reply) => {
+  server.get('/', READS, async ({ query, person }, reply) => {
     const filter = parseQuery(filterSchema, query)
     const overview = await state.read()
     const sources = sortByHealth(overview.sources).filter((source) => matchesFilter(source, filter))

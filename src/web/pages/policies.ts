@@ -36,7 +36,7 @@ export function addScheduleRoutes(server: FastifyInstance, { client, config, sta
   for (const action of ['pause', 'resume'])
     server.post<{ Params: { source: string } }>(
       `/sources/:source/${action}`,
-      { config: { role: 'operator' } },
+      { config: { effect: 'operates' } },
       async (request, reply) => {
         const { params, body, person } = request
         const { schedule: id, reason } = parseQuery(fields, body ?? {})

@@ -30,6 +30,7 @@ import {
 import { inputField } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, pageNumber, paginate, parseQuery, withQuery } from './lists.ts'
+import { READS } from '../effects.ts'
 
 const PAGE_SIZE = 25
 const PERIOD_PATH = '/yearly-report'
@@ -37,7 +38,7 @@ const DOWNLOADS = { html: 'HTML', markdown: 'Markdown', json: 'JSON' } as const
 
 /** Registers the routes of the list of reports, of one report and of the yearly report. */
 export function addReportPages(server: FastifyInstance, { config, services }: WebContext): void {
-  server.get('/reports', async ({ query, person }, reply) => {
+  server.get('/reports', READS, async ({ query, person }, reply) => {
     const { page, type } = parseQuery(z.object({ page: pageNumber, type: z.literal('drill').optional() }), query)
     const { keys, unreachable } = await listRecoveryRecords(services, config, type)
     const { items, pager } = paginate(keys, page, PAGE_SIZE, (page) => withQuery('/reports', { type, page }))
@@ -58,7 +59,7 @@ export function addReportPages(server: FastifyInstance, { config, services }: We
     return sendHtml(reply, renderPage({ section: 'reports', title: 'Reports', person }, main))
   })
 
-  server.get<{ Params: { run: string } }>('/reports/:run', async (request, reply) => {
+  server.get<{ Params: { run: string } }>('/reports/:run', READS, async (request, reply) => {
     const report = await readRunReport(services, config, request.params.run)
     const { runId, workflow, startedAt, title } = report.data
     const name = `${workflow}-${startedAt.slice(0, 10)}-${runId.slice(-12)}`
@@ -71,7 +72,7 @@ export function addReportPages(server: FastifyInstance, { config, services }: We
   })
 
   // The limit is low, because each request reads and verifies the audit log.
-  server.get(PERIOD_PATH, { config: { rateLimit: { max: 10 } } }, async (request, reply) => {
+  server.get(PERIOD_PATH, { config: { effect: 'reads', rateLimit: { max: 10 } } }, async (request, reply) => {
     const [today, yearAgo] = [0, 364].map((days) => new Date(Date.now() - days * 86_400_000).toISOString().slice(0, 10))
     const date = z.iso.date().optional()
     const { since = yearAgo, until = today } = parseQuery(z.object({ since: date, until: date }), request.query)

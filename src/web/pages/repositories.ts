@@ -34,6 +34,7 @@ import { localBackupAdvisory, renderReasons } from './health.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { withQuery } from './lists.ts'
 import { formatMonthlyTraffic } from '../../core/retention/monthly-traffic.ts'
+import { READS } from '../effects.ts'
 
 const MAX_REPLICAS_SHOWN = 10
 const PROBLEM_LABELS: Record<string, string> = {
@@ -46,7 +47,7 @@ const PROBLEM_LABELS: Record<string, string> = {
 
 /** Registers the route of the repositories page. */
 export function addRepositoriesPage(server: FastifyInstance, { state, config }: WebContext): void {
-  server.get('/repositories', async ({ person }, reply) => {
+  server.get('/repositories', READS, async ({ person }, reply) => {
     const [overview, withoutRemoteCopy] = await Promise.all([state.read(), findSourcesWithoutRemoteCopy(config)])
     const context = { person, once: overview.at }
     const cards = Object.entries(config.repositories).map(([name, settings]) =>

@@ -36,6 +36,7 @@ import { readHistory } from '../../monitoring/status/read-history.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { canDownload } from '../download.ts'
 import { listTableMarks, type RestoreFormQuery } from './table-changes.ts'
+import { READS } from '../effects.ts'
 
 /** The data that the restore page shows. */
 interface RestorePageData {
@@ -75,52 +76,56 @@ type RestoreRequest = { Params: { name: string }; Querystring: RestoreFormQuery 
  */
 export function addRestorePage(server: FastifyInstance, context: WebContext): void {
   const { services } = context
-  server.get<RestoreRequest>('/sources/:name/restore', async ({ params: { name: source }, query, person }, reply) => {
-    const form = { person, once: new Date().toISOString() }
-    const { retired } = await findRetiredSource(services, context.config, source)
-    if (retired && !retired.isDump) throw retiredSourceError(retired)
-    const config = retired ? addRetiredSource(context.config, retired) : context.config
-    const settings = getConfigEntry('source', config.sources, source)
-    const [listing, choices] = await Promise.all([
-      listPointsWithForks({ ...context, config }, source),
-      retired ? { isRetired: true } : readDriverChoices(context, source),
-    ])
-    const points = listing.points.toSorted(newestFirst)
-    const { point = 'latest' } = query
-    const choosing = chooseRecoveryPoint(openSourceRepositories({ ...context, config }, source), {
-      recoveryPoint: point,
-    })
-    const selected = await (point === 'latest' ? choosing.catch(ignoreErrorCodes('NOT_FOUND')) : choosing)
-    const marks = listTableMarks(points)
-    const hasTables = selected && !retired && getTraits(settings).canRestoreTables && canRestore(form)
-    const listed = hasTables ? await readTableChoices(context, { source, id: selected.id }, marks) : undefined
-    const tables = listed && {
-      ...listed,
-      selected: query.table,
-      canPropose: point === 'latest',
-      canSelectRows: canDownload(person, {}),
-      canRevert: getTraits(settings).canRevertColumns,
-      isRevert: query.revert !== undefined,
-    }
-    const { inPlace } = await loadDriver(settings)
-    const servers = inPlace?.restoreOptions?.includes('server') ? Object.keys(config.servers) : []
-    return sendHtml(
-      reply,
-      restorePage(
-        {
-          source,
-          points,
-          selected,
-          tables,
-          servers,
-          canUseServerWal: getTraits(settings).canUseServerWal,
-          isPointInTime: query.time !== undefined,
-          ...choices,
-        },
-        form,
-      ),
-    )
-  })
+  server.get<RestoreRequest>(
+    '/sources/:name/restore',
+    READS,
+    async ({ params: { name: source }, query, person }, reply) => {
+      const form = { person, once: new Date().toISOString() }
+      const { retired } = await findRetiredSource(services, context.config, source)
+      if (retired && !retired.isDump) throw retiredSourceError(retired)
+      const config = retired ? addRetiredSource(context.config, retired) : context.config
+      const settings = getConfigEntry('source', config.sources, source)
+      const [listing, choices] = await Promise.all([
+        listPointsWithForks({ ...context, config }, source),
+        retired ? { isRetired: true } : readDriverChoices(context, source),
+      ])
+      const points = listing.points.toSorted(newestFirst)
+      const { point = 'latest' } = query
+      const choosing = chooseRecoveryPoint(openSourceRepositories({ ...context, config }, source), {
+        recoveryPoint: point,
+      })
+      const selected = await (point === 'latest' ? choosing.catch(ignoreErrorCodes('NOT_FOUND')) : choosing)
+      const marks = listTableMarks(points)
+      const hasTables = selected && !retired && getTraits(settings).canRestoreTables && canRestore(form)
+      const listed = hasTables ? await readTableChoices(context, { source, id: selected.id }, marks) : undefined
+      const tables = listed && {
+        ...listed,
+        selected: query.table,
+        canPropose: point === 'latest',
+        canSelectRows: canDownload(person, {}),
+        canRevert: getTraits(settings).canRevertColumns,
+        isRevert: query.revert !== undefined,
+      }
+      const { inPlace } = await loadDriver(settings)
+      const servers = inPlace?.restoreOptions?.includes('server') ? Object.keys(config.servers) : []
+      return sendHtml(
+        reply,
+        restorePage(
+          {
+            source,
+            points,
+            selected,
+            tables,
+            servers,
+            canUseServerWal: getTraits(settings).canUseServerWal,
+            isPointInTime: query.time !== undefined,
+            ...choices,
+          },
+          form,
+        ),
+      )
+    },
+  )
 }
 
 async function readDriverChoices(context: WebContext, source: string): Promise<Partial<RestorePageData>> {

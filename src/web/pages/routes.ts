@@ -1,7 +1,7 @@
 /** Registers the routes of the web UI: its pages and its form handlers. */
 import type { FastifyInstance } from 'fastify'
 import type { z } from 'zod'
-import { requireRoleToConfirm, roleToStart, roleToUpdate, toActor, type UpdateName } from '../roles.ts'
+import { requireRoleToConfirm, toActor, type UpdateName } from '../roles.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
 import { UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, messageOf } from '../../core/errors.ts'
@@ -26,6 +26,7 @@ import { addSourcePage } from './source.ts'
 import { addTableHistoryPage } from './table-history.ts'
 import { toKebabCase, runPagePath } from '../../contract/urls.ts'
 import { splitNames } from '../../core/sql-lexer.ts'
+import { UPDATE_EFFECTS, WORKFLOW_EFFECTS } from '../effects.ts'
 
 /** Registers the routes that render pages. */
 export function addPageRoutes(server: FastifyInstance, context: WebContext): void {
@@ -58,7 +59,7 @@ export function addFormRoutes(server: FastifyInstance, { client, config, service
   for (const type of Object.keys(WORKFLOWS) as WorkflowType[])
     server.post<FormRequest>(
       `/start/${toKebabCase(type)}`,
-      { config: { role: roleToStart(type) } },
+      { config: { effect: WORKFLOW_EFFECTS[type] } },
       async ({ body, person }, reply) => {
         const { once, ...fields } = body ?? {}
         const input = parseFormInput(type, fields)
@@ -76,14 +77,14 @@ export function addFormRoutes(server: FastifyInstance, { client, config, service
   for (const update of Object.keys(UPDATES) as UpdateName[])
     server.post<FormRequest>(
       `/runs/:run/${toKebabCase(update)}`,
-      { config: { role: roleToUpdate(update) } },
+      { config: { effect: UPDATE_EFFECTS[update] } },
       async (request, reply) => {
         await updateRunAs({ client, config }, request.person, { run: request.params.run, update, body: request.body })
         return reply.redirect(runPagePath(request.params.run), 303)
       },
     )
 
-  const options = { config: { role: 'operator' } } as const
+  const options = { config: { effect: 'operates' } } as const
   server.post<FormRequest>('/runs/:run/confirm', options, async ({ params: { run }, body, person }, reply) => {
     const confirmation = { ...toActor(person), preview: Number(body?.['preview']) }
     await confirmRun(await client(), run, confirmation, {

@@ -36,10 +36,11 @@ import { renderProgress, renderSteps } from './run-steps.ts'
 import { listTablesToCopyBack } from '../../contract/table-preview.ts'
 import { showRunTo } from '../run-rows.ts'
 import { runName } from '../../results/run-name.ts'
+import { READS } from '../effects.ts'
 
 /** Registers the route of a run's page. */
 export function addRunPage(server: FastifyInstance, { state, config, client }: WebContext): void {
-  server.get<{ Params: { run: string } }>('/runs/:run', async ({ params, person }, reply) => {
+  server.get<{ Params: { run: string } }>('/runs/:run', READS, async ({ params, person }, reply) => {
     const run = await showRunTo(person, await describeRunNow(await client(), params.run))
     // Invalidate the cached overview, so that the next page reflects the result of this run.
     if (run.endedAt !== undefined) state.expire(Date.parse(run.endedAt))

@@ -17,6 +17,7 @@ import { selectField } from './forms.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { filterForm, nameSchema, pageNumber, pager, parseQuery, withQuery } from './lists.ts'
 import { runName } from '../../results/run-name.ts'
+import { READS } from '../effects.ts'
 
 const PAGE_SIZE = 25
 const MAX_RUNS_IN_PANEL = 8
@@ -53,7 +54,7 @@ type RunFilter = z.infer<typeof filterSchema>
 
 /** Registers the route of the list of runs. */
 export function addRunsPage(server: FastifyInstance, { client, config, state }: WebContext): void {
-  server.get('/runs', async ({ query, person }, reply) => {
+  server.get('/runs', READS, async ({ query, person }, reply) => {
     const { page, ...filter } = parseQuery(filterSchema.extend({ page: pageNumber }), query)
     const start = (page - 1) * PAGE_SIZE
     const [overview, found] = await Promise.all([state.read(), findRuns(await client(), filter, start + 2 * PAGE_SIZE)])

@@ -52,6 +52,8 @@ import { latestRunsPanel } from './runs.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { listTableMarks, tableChangesPanel } from './table-changes.ts'
 import { getFormat } from '../../drivers/registry.ts'
+import { READS } from '../effects.ts'
+import { canCause } from '../roles.ts'
 
 interface SourcePageData {
   overview: Overview
@@ -99,6 +101,7 @@ export function addSourcePage(server: FastifyInstance, context: WebContext): voi
 
   server.get<{ Params: { name: string } }>(
     '/sources/:name',
+    READS,
     async ({ params: { name }, query: parameters, person }, reply) => {
       const query = parseQuery(pointQuerySchema, parameters)
       const overview = await state.read()
@@ -158,7 +161,7 @@ function sourcePage(data: SourcePageData, context: FormContext): string {
     problem && panel('Recovery points', emptyState('The recovery points cannot be read', html`${problem}`))
   const main = html`!${heading}!${reasons.length === 0 ? '' : notice(tone, undefined, renderReasons(reasons, context))}
 !${hasTables ? tableChangesPanel(name, marks, { hasWal, newestAt: source.newestAt }) : ''}!${walSourceAdvice ? notice('info', undefined, html`<p>${describeUnlinked([name])}: ${walSourceAdvice}.</p>`) : ''}!${localBackupAdvisory(data.hasNoRemoteCopy ? [name] : [])}
-!${panel(undefined, [figureList(listSourceFigures(source, now)), renderHistory(source), renderLocations(source, config), getFormat(source) === 'dump' ? keptDatabases : ''])}
+!${panel(undefined, [figureList(listSourceFigures(source, now)), renderHistory(source), renderLocations(source, config), getFormat(source) === 'dump' && canCause(context.person, 'probes') ? keptDatabases : ''])}
 !${unreadable ?? pointsPanel(data, context)}!${omissionsPanel(data.omissions)}
 !${pointPlots(points)}!${points.length === 0 ? '' : calendarPanel(source, points, now)}
 <div class="columns">!${data.schedules}!${settings && retentionPanel(settings)}</div>

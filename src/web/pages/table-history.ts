@@ -1,40 +1,45 @@
 /** The page that lists the tables of a source, and shows one of them over all recovery points. */
-import type { FastifyInstance } from 'fastify'
+import type { FastifyInstance, FastifyReply } from 'fastify'
 import { html } from 'ghtml'
+import { z } from 'zod'
 import { sourcePagePath } from '../../contract/urls.ts'
+import { ignoreErrorCodes } from '../../core/errors.ts'
 import { formatRowCount, plural } from '../../core/format.ts'
 import { findNewestPoint } from '../../core/points/selection-rules.ts'
 import { describeTableChange, describeTableDrop } from '../../core/retention/table-changes.ts'
 import { listRecoveryPoints, openPoint } from '../../monitoring/status/list-points.ts'
 import { describeTableState, formatActivity, readTableReport } from '../../monitoring/status/table-report.ts'
-import { searchTableBriefly } from '../search-table.ts'
-import type { FormContext } from './forms.ts'
-import { renderTransactions } from './table-transactions.ts'
+import { canCause, type Principal } from '../roles.ts'
+import { hasSearchableWal, searchTableBriefly } from '../search-table.ts'
+import { parseQuery } from './lists.ts'
+import { renderSearchOffer, renderTransactions } from './table-transactions.ts'
 import type { WebContext } from '../api.ts'
 import { actionBar, emptyState, linkButton, notice, pageHeading, panel, renderTable, renderTime } from './components.ts'
 import { renderPage, sendHtml } from './layout.ts'
 import { renderPlot } from './recovery-points.ts'
 import { buildTableChoices, renderMarkBadges } from './restore-tables.ts'
 import { listTableMarks, repairButton, restoreFormUrl, tableHistoryUrl } from './table-changes.ts'
+import { READS } from '../effects.ts'
 
-/** Registers the page. `?table=NAME` selects a table, and `?further` searches as much WAL as a restore does. */
+/**
+ * Registers the page, where `?table=NAME` selects a table. A POST to the same address also searches the WAL, and with
+ * `further` as much of it as a restore does.
+ */
 export function addTableHistoryPage(server: FastifyInstance, context: WebContext): void {
   const { config, services } = context
 
-  /** The search ends if its browser leaves. */
-  async function renderTablePage(
-    source: string,
-    typed: string,
-    isFurther: boolean,
-    { signal, ...form }: FormContext & { signal: AbortSignal },
-  ) {
-    const wal = await searchTableBriefly(context, { source, table: typed, isFurther }, signal)
-    const report = await readTableReport(services, config, source, typed, wal)
-    const transactions = wal ? renderTransactions({ ...report, canSearchFurther: !isFurther }, wal, form) : ''
-    return {
-      title: `History of ${report.table}`,
-      body: transactions + (report.states.length > 0 ? renderHistory(report) : ''),
-    }
+  async function renderUnsearchedTable(source: string, typed: string, person: Principal) {
+    const hasWal = hasSearchableWal(config, source)
+    // Only the WAL knows a table that is newer than every backup.
+    const report = await readTableReport(services, config, source, typed).catch(
+      hasWal && canCause(person, 'probes') ? ignoreErrorCodes('NOT_FOUND') : undefined,
+    )
+    const table = report?.table ?? typed
+    const offer = hasWal ? renderSearchOffer(source, table, person) : ''
+    const history = report
+      ? renderHistory(report, hasWal)
+      : panel(undefined, emptyState('No backup records this table', 'Check its name, or search the WAL.'))
+    return { title: `History of ${table}`, body: offer + history }
   }
 
   async function renderTableList(source: string): Promise<string> {
@@ -49,36 +54,57 @@ export function addTableHistoryPage(server: FastifyInstance, context: WebContext
     return panel('Tables of the newest backup', renderTable('Tables', ['Table', 'Rows'], rows))
   }
 
-  type Request = { Params: { name: string }; Querystring: { table?: string; further?: string } }
-  server.get<Request>('/sources/:name/tables', async ({ params: { name: source }, query, person }, reply) => {
+  function sendPage(reply: FastifyReply, source: string, person: Principal, { title, body }: PageContent) {
     const at = new Date().toISOString()
-    const left = new AbortController()
-    reply.raw.once('close', () => left.abort())
-    const { title, body } =
-      query.table === undefined
-        ? { title: `Tables of ${source}`, body: await renderTableList(source) }
-        : await renderTablePage(source, String(query.table), query.further !== undefined, {
-            person,
-            once: at,
-            signal: left.signal,
-          })
     const heading = pageHeading(title, { parent: [source, sourcePagePath(source)] })
     return sendHtml(reply, renderPage({ title, section: 'sources', at, person, hasPlots: true }, heading + body))
+  }
+
+  type Request = { Params: { name: string }; Querystring: { table?: string }; Body?: { further?: string } }
+  const path = '/sources/:name/tables'
+  server.get<Request>(path, READS, async ({ params: { name: source }, query, person }, reply) => {
+    const content =
+      query.table === undefined
+        ? { title: `Tables of ${source}`, body: await renderTableList(source) }
+        : await renderUnsearchedTable(source, String(query.table), person)
+    return sendPage(reply, source, person, content)
+  })
+
+  server.post<Request>(path, { config: { effect: 'probes' } }, async ({ params, query, body, person }, reply) => {
+    const { name: source } = params
+    const { table } = parseQuery(z.object({ table: z.string() }), query)
+    const isFurther = body?.further !== undefined
+
+    // The search ends if its browser leaves.
+    const left = new AbortController()
+    reply.raw.once('close', () => left.abort())
+    const wal = await searchTableBriefly(context, person, { source, table, isFurther }, left.signal)
+
+    const report = await readTableReport(services, config, source, table, wal)
+    const form = { person, once: new Date().toISOString() }
+    const transactions = wal ? renderTransactions({ ...report, canSearchFurther: !isFurther }, wal, form) : ''
+    const history = report.states.length > 0 ? renderHistory(report) : ''
+    return sendPage(reply, source, person, { title: `History of ${report.table}`, body: transactions + history })
   })
 }
+
+type PageContent = { title: string; body: string }
 
 const MAX_LISTED_CHANGES = 100
 const NEWEST_STATES_LISTED = 10
 
 /** Renders the rows of a table over its recovery points, with a button for the repair of each loss. */
-export function renderHistory({
-  source,
-  table,
-  states,
-  drop,
-  wal,
-  unusualChanges = [],
-}: Omit<Awaited<ReturnType<typeof readTableReport>>, 'problems'>): string {
+export function renderHistory(
+  {
+    source,
+    table,
+    states,
+    drop,
+    wal,
+    unusualChanges = [],
+  }: Omit<Awaited<ReturnType<typeof readTableReport>>, 'problems'>,
+  hasWal = wal !== undefined,
+): string {
   const loss =
     drop &&
     notice('warn', undefined, [
@@ -86,7 +112,7 @@ export function renderHistory({
       linkButton(
         'Restore it from that backup',
         restoreFormUrl(source, { point: drop.from.id, table }),
-        wal ? 'second' : 'primary',
+        hasWal ? 'second' : 'primary',
       ),
     ])
   const others = unusualChanges
@@ -94,7 +120,7 @@ export function renderHistory({
     .map((change) =>
       notice('warn', undefined, [
         html`<p>After the backup of !${renderTime(change.since, 'seconds')}, ${describeTableChange(change)}.</p>`,
-        repairButton(source, change, wal !== undefined),
+        repairButton(source, change, hasWal),
       ]),
     )
 

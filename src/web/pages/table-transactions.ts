@@ -8,13 +8,26 @@ import {
   type UndoCandidate,
 } from '../../contract/undo.ts'
 import { capitalize, formatLocalTime, formatRowCount } from '../../core/format.ts'
+import { canCause, type Principal } from '../roles.ts'
 import { actionBar, badge, panel, renderTable } from './components.ts'
-import { type FormContext, startForm } from './forms.ts'
+import { type FormContext, postForm, startForm } from './forms.ts'
 import { tableHistoryUrl } from './table-changes.ts'
 
 const TITLE = 'Largest transactions'
 
-/** Renders the panel. With `canSearchFurther`, it links to a longer search if this one was incomplete. */
+/** Renders the panel before a search: with the button that starts one, if the user may. */
+export const renderSearchOffer = (source: string, table: string, person: Principal): string =>
+  panel(
+    TITLE,
+    canCause(person, 'probes')
+      ? [
+          html`<p>The WAL shows which transactions deleted or updated the most rows. The audit log records the search under your name.</p>`,
+          postForm(tableHistoryUrl(source, table), 'Search the WAL', {}, '', 'primary'),
+        ]
+      : html`<p>An operator can search the WAL for the transactions that deleted or updated the most rows.</p>`,
+  )
+
+/** Renders the panel. With `canSearchFurther`, it offers a longer search if this one was incomplete. */
 export function renderTransactions(
   { source, table, canSearchFurther }: { source: string; table: string; canSearchFurther: boolean },
   found: TableTransactions,
@@ -43,7 +56,7 @@ export function renderTransactions(
     formatRowCount(rows),
     transactions.toLocaleString('en'),
   ])
-  const further = html`<a href="${tableHistoryUrl(source, table)}&amp;further">Search further back</a>`
+  const further = postForm(tableHistoryUrl(source, table), 'Search further back', { further: 'true' })
   return panel(TITLE, [
     found.candidates.length > 0
       ? renderTable(TITLE, ['Committed', 'Change', 'Actions'], found.candidates.map(renderRow))
@@ -51,6 +64,7 @@ export function renderTransactions(
     found.proposed === undefined && minutes.length > 0
       ? html`<p>No transaction stands out. These minutes had the most deletions:</p>!${renderTable('Deletions', ['Minute', 'Deleted', 'Transactions'], minutes)}`
       : '',
-    html`<p class="quiet">${describeSearchRange(found).join('. ')}. !${canSearchFurther && !found.isComplete ? further : ''}</p>`,
+    html`<p class="quiet">${describeSearchRange(found).join('. ')}.</p>`,
+    canSearchFurther && !found.isComplete && canCause(context.person, 'probes') ? further : '',
   ])
 }
