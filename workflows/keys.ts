@@ -30,7 +30,7 @@ export const rotateKeys = defineWorkflow('rotateKeys', {
   },
 })
 
-/** Checks that the oldest recovery point in each repository can still be decrypted, for one or all sources. */
+/** Checks that the recovery points in each repository can still be decrypted, for one or all sources. */
 export const checkKeys = defineWorkflow('checkKeys', {
   kind: 'keys',
   async execute({ source }, run) {

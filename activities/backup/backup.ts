@@ -315,6 +315,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
   const { attempt, checkpoint, saveCheckpoint, signal } = context
   const { store, catalog } = await openSourceRepository(services, source, repository)
   const driver = await services.driver(source, context.host, undefined, repository)
+  const recipients = listRecipients(encryption)
   const startedAt = new Date().toISOString()
   return stageBackup(services, context, input, async (createSink) => {
     const settings = getSourceConfig(services.config, source).deltas
@@ -324,7 +325,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
       kind,
       driver,
       settings,
-      recipients: listRecipients(encryption),
+      recipients,
       estimateBytes,
       signal,
     }
@@ -349,7 +350,10 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
       findHeaders: catalog.headers(),
       signal,
     })
-    const previousCheckpoint = checkpoint && { checkpoint, source: artifacts }
+    // An earlier attempt may have run on a worker with other keys. The manifest could not name both sets of recipients.
+    const encryptedFor = recipients.toSorted().join()
+    const previousCheckpoint =
+      checkpoint?.['encryptedFor'] === encryptedFor ? { checkpoint, source: artifacts } : undefined
     const readPrevious = async (filter = (_: PointSummary) => true) => {
       const [previous] = (await catalog.listEarlierPoints(source, id)).filter(filter).toSorted(newestFirst)
       return previous && catalog.findManifest(source, previous.id)
@@ -362,7 +366,7 @@ async function takeBackup(services: Services, context: AttemptContext, input: Ba
         attempt,
         recordedLabels,
         abandonedLabels: abandoned.flatMap(({ label }) => label ?? []),
-        saveCheckpoint,
+        saveCheckpoint: (saved) => saveCheckpoint({ ...saved, encryptedFor }),
         previousCheckpoint,
         base,
         baseSource: base && artifacts,
@@ -405,6 +409,7 @@ export async function stageBackup(
   const { attempt, signal, onProgress } = context
   const configured = getSourceConfig(services.config, source)
   const { bandwidth, slots } = services.limits(repository)
+  const recipients = listRecipients(services.config.encryption)
   const uploaded = new Map<string, number>()
   const createSink = ({ base, deltas }: ChosenBase = {}) => {
     // An earlier backup is the best estimate, because the compressed size is unknown in advance.
@@ -416,7 +421,7 @@ export async function stageBackup(
       deltas,
       prefix: `holdfast/v1/${source}/${id}/data/`,
       attempt,
-      recipients: listRecipients(services.config.encryption),
+      recipients,
       signal,
       onProgress(progress) {
         const { phase: part, bytes = 0 } = progress
@@ -430,7 +435,7 @@ export async function stageBackup(
   }
   const writeAndStage = async () => {
     const staged = await write(createSink)
-    const digest = await writeStagedBackup(store, { source, id, attempt }, staged)
+    const digest = await writeStagedBackup(store, { source, id, attempt }, { ...staged, recipients })
     const { sizeBytes, fileCount, warnings, omissions = [], note } = staged
     return {
       attempt,

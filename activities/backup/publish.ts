@@ -2,7 +2,6 @@
 import { describeShortLock, extendLocks, LOCK_EXTENSION_VALID_MS } from '../../src/repository/catalog/extend-locks.ts'
 import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
-import { listRecipients } from '../../src/repository/key-files.ts'
 import { findBackupInterval, findVerificationInterval } from '../../src/config/merge-retention-settings.ts'
 import { advanceGap } from '../../src/core/retention/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -123,7 +122,7 @@ export function createPublishActivities(services: Services) {
           staged.imported || kind === 'recovered'
             ? undefined
             : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
-        encryption: { recipients: listRecipients(config.encryption) },
+        encryption: { recipients: staged.recipients },
         parents,
         takeover: await readTakeoverNumber(services.client),
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...toWarnings('object-lock', lockWarning)],

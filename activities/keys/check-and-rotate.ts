@@ -3,11 +3,18 @@
  * recipients.
  */
 import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
-import { listPointRecipients, listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
+import { listOwnEncryptedArtifacts } from '../../src/repository/catalog/annotations.ts'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import type { DecryptionCheck, KeyCheck, RotationReport } from '../../src/contract/results.ts'
-import { amendError, errors, hasErrorCode, HoldfastError } from '../../src/core/errors.ts'
+import {
+  amendError,
+  errors,
+  hasErrorCode,
+  HoldfastError,
+  ignoreErrorCodes,
+  isUnusableRecordError,
+} from '../../src/core/errors.ts'
 import { type Artifact, listStoredObjects } from '../../src/core/records/schemas.ts'
 import { findArchiveClass } from '../../src/core/retention/storage-classes.ts'
 import {
@@ -24,6 +31,8 @@ import { type AttemptContext, withContext } from '../runtime/heartbeat-context.t
 import { getSourceConfig, openRecoveryPoint, openSourceRepository, type Services } from '../runtime/services.ts'
 import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
 import { parsePointKey } from '../../src/repository/catalog/layout.ts'
+import { formatShortList, plural } from '../../src/core/format.ts'
+import { inspectHeaders } from './inspect-headers.ts'
 
 type RotationProblem = RotationReport['problems'][number]
 
@@ -59,15 +68,16 @@ export type KeyActivities = ReturnType<typeof createKeyActivities>
 export function createKeyActivities(services: Services) {
   return {
     /**
-     * Decrypts the smallest encrypted artifact of the oldest readable recovery point in each repository.
+     * Decrypts the smallest encrypted artifact of the oldest readable recovery point in each repository, and tries
+     * the header of every other one.
      *
-     * @throws KEY_WRONG, KEY_MISSING or INTEGRITY if it cannot be decrypted.
+     * @throws KEY_WRONG, KEY_MISSING or INTEGRITY if one cannot be decrypted, or not with the key that its records name.
      */
     checkKeys: withContext(async ({ source }: { source: string }, context): Promise<KeyCheck> => {
-      const own = await decryptOldest({ services, context, source })
+      const own = await checkRepositoryKeys({ services, context, source })
       const replicas = []
       for (const repository of listReplicaRepositories(services, source))
-        replicas.push({ repository, ...(await decryptOldest({ services, context, source, repository })) })
+        replicas.push({ repository, ...(await checkRepositoryKeys({ services, context, source, repository })) })
       return { source, ...own, replicas: replicas.length > 0 ? replicas : undefined }
     }),
 
@@ -77,6 +87,61 @@ export function createKeyActivities(services: Services) {
 
 const listReplicaRepositories = ({ config }: Services, source: string) =>
   listSourceRepositories(getSourceConfig(config, source)).slice(1)
+
+async function checkRepositoryKeys(location: KeyLocation): Promise<DecryptionCheck> {
+  const oldest = await decryptOldest(location)
+  if (oldest.point !== undefined) await checkHeaders(location)
+  return oldest
+}
+
+/**
+ * Tries the header of each recovery point that is not archived. Damaged objects and records are left to the check of the
+ * repository.
+ *
+ * @throws KEY_WRONG if the worker's identities open none, or a header contradicts a record that names a configured key.
+ */
+async function checkHeaders({ services, context, source, repository }: KeyLocation): Promise<void> {
+  const { encryption } = services.config
+  const opened = await openSourceRepository(services, source, repository)
+  const points = await opened.catalog.listPoints(source)
+  const identities =
+    (await readAgeIdentities(encryption.identityFile ?? '').catch(ignoreErrorCodes('KEY_MISSING'))) ?? []
+  const misrecorded: string[] = []
+  const unreadable: string[] = []
+  const check = async (id: string) => {
+    context.onProgress({ phase: `try the header of ${id}` })
+    const { manifest, readOptions } = await openRecoveryPoint(services, { source, id, repository }, context.signal)
+    const readers = await inspectHeaders(opened, manifest, identities)
+    const [artifact] = listOwnEncryptedArtifacts(manifest)
+    if (!readers?.isRead || !artifact) return
+    const { recorded, credible, openedBy } = readers
+    if (listRecipients(encryption).some((key) => recorded.includes(key) && !credible.includes(key)))
+      misrecorded.push(id)
+    // Only the age program can try the other kinds of keys.
+    else if (openedBy.length === 0) await checkDecryptable(artifact, { ...readOptions, wholeUpTo: 0 })
+  }
+  await mapConcurrently(
+    points.filter((point) => findArchiveClass(point, points) === undefined),
+    ({ id }) =>
+      check(id).catch((error: unknown) => {
+        if (hasErrorCode(error, 'KEY_WRONG')) unreadable.push(id)
+        else if (!isUnusableRecordError(error) && !hasErrorCode(error, 'NOT_FOUND', 'POINT_ARCHIVED')) throw error
+      }),
+  )
+
+  const failed = misrecorded.length > 0 ? misrecorded : unreadable
+  if (failed.length === 0) return
+  const subject = `${plural(failed.length, 'recovery point')} of ${source}${repository ? ` in ${repository}` : ''}`
+  const problem =
+    misrecorded.length > 0
+      ? `The data of ${subject} is encrypted for other keys than the manifest says`
+      : `Cannot decrypt ${subject} with the age identity of this worker`
+  const replicate = repository ? ` && holdfast point replicate ${source} --to ${repository}` : ''
+  throw errors.keyWrong(`${problem}: ${formatShortList(failed.sort())}`, {
+    object: failed[0],
+    next: `keep every earlier identity, put them all into encryption.identityFile, then run: holdfast keys rotate ${source}${replicate}`,
+  })
+}
 
 async function decryptOldest({ services, context, source, repository }: KeyLocation): Promise<DecryptionCheck> {
   const { catalog } = await openSourceRepository(services, source, repository)
@@ -117,7 +182,7 @@ interface RotationRequest {
  * Makes a source's recovery points decryptable by the configured recipients (age public keys). Only the file keys are
  * encrypted again, and stored in a key rotation record next to each recovery point. The backup data is not rewritten.
  *
- * Idempotent: skips recovery points that all recipients can already decrypt.
+ * Idempotent: skips recovery points whose records name all recipients, unless a header contradicts those records.
  */
 async function rotateKeys(
   services: Services,
@@ -126,6 +191,9 @@ async function rotateKeys(
 ): Promise<RotationReport> {
   const recipients = listRecipients(services.config.encryption)
   for (const recipient of recipients) decodeRecipient(recipient)
+  const { identityFile } = services.config.encryption
+  const readIdentities = async () => (identityFile === undefined ? undefined : readAgeIdentities(identityFile))
+  const identities = await readIdentities().catch(dryRun ? ignoreErrorCodes('KEY_MISSING') : undefined)
   const seen = new Set<string>()
   const encrypted: PointRecipients[] = []
   const rotated: string[] = []
@@ -135,7 +203,7 @@ async function rotateKeys(
   // replica are rotated in that repository.
   for (const repository of [undefined, ...listReplicaRepositories(services, source)]) {
     const location = { services, context, source, repository }
-    const { catalog } = await openSourceRepository(services, source, repository)
+    const { store, catalog } = await openSourceRepository(services, source, repository)
     await catalog.checkRepositoryId()
     const { points: all, problems: unreadable } = await catalog.scan(source)
     // The old key must be kept for recovery points that this version cannot list.
@@ -148,16 +216,21 @@ async function rotateKeys(
     const listed = await mapConcurrently(unseen, async (point) => {
       try {
         const { manifest } = await catalog.readManifest(source, point.id)
-        if (listOwnEncryptedArtifacts(manifest).length === 0) return []
-        return [{ ...point, readers: listPointRecipients(manifest, await catalog.listKeyRotations(source, point.id)) }]
+        context.onProgress({ phase: `try the header of ${point.id}` })
+        const found = await inspectHeaders({ store, catalog }, manifest, identities ?? [])
+        return found ? [{ ...point, ...found, readers: [...new Set([...found.recorded, ...found.openedBy])] }] : []
       } catch (error) {
         problems.push(toRotationProblem(location, point.id, error))
         return []
       }
     })
     encrypted.push(...listed.flat())
-    const outdated = listed.flat().filter(({ readers }) => recipients.some((recipient) => !readers.includes(recipient)))
-    const rewrap = dryRun || outdated.length === 0 ? undefined : await createRewrapper(location, recipients)
+    const outdated = listed
+      .flat()
+      .filter(({ credible }) => recipients.some((recipient) => !credible.includes(recipient)))
+    // Without an identity, even a rotation that has nothing to do could not say that the records are true.
+    const rewrap =
+      dryRun || listed.flat().length === 0 ? undefined : await createRewrapper(location, recipients, identities)
     for (const point of outdated) {
       const { id } = point
       context.onProgress({ phase: `rotate the keys of ${id}`, parts: rotated.length })
@@ -184,15 +257,17 @@ async function rotateKeys(
  * Returns a function that encrypts the file keys of one recovery point for `recipients`, and stores them in a key
  * rotation record.
  */
-async function createRewrapper({ services, context, source, repository }: KeyLocation, recipients: string[]) {
-  const { identityFile } = services.config.encryption
-  if (identityFile === undefined)
+async function createRewrapper(
+  { services, context, source, repository }: KeyLocation,
+  recipients: string[],
+  identities: AgeIdentity[] | undefined,
+) {
+  if (!identities)
     throw errors.keyMissing('Cannot rotate keys: this worker has no age identity', {
       next: 'set encryption.identityFile in the configuration of the worker',
     })
   const { workflowId, runId } = context
   const { store, catalog } = await openSourceRepository(services, source, repository)
-  const identities = await readAgeIdentities(identityFile)
   const findHeaders = catalog.headers()
   return async (id: string): Promise<void> => {
     const { manifest } = await catalog.readManifest(source, id)

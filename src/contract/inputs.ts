@@ -461,7 +461,7 @@ export const WORKFLOWS = {
     example: { source: 'orders', dryRun: true },
   },
   checkKeys: {
-    description: 'Check that the oldest recovery points can still be decrypted',
+    description: 'Check that the recovery points can still be decrypted',
     get schema() {
       return publicInput({ source: source.optional() })
     },

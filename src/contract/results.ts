@@ -476,7 +476,7 @@ export interface DecryptionCheck {
   archived?: number
 }
 
-/** The result of checking that the oldest recovery points of one source can still be decrypted. */
+/** The result of checking that the recovery points of one source can still be decrypted. */
 export interface KeyCheck extends DecryptionCheck {
   source: string
   /** The result for each replica repository, which may have older recovery points. */

@@ -71,7 +71,12 @@ export function openRepository(settings: object = {}) {
       warnings: [],
       versions: {},
     }
-    const digest = await writeStagedBackup(store, place, { ...staged, startedAt: time, ...captured })
+    const digest = await writeStagedBackup(store, place, {
+      ...staged,
+      startedAt: time,
+      recipients: ['age1'],
+      ...captured,
+    })
     const input = { ...place, digest, kind, tags: [], description: 'by hand', workflowId: 'w', runId: 'r' }
     await inActivity(() => createPublishActivities(services).publish(input))
     const published = await catalog.readManifest(source, place.id)

@@ -59,7 +59,15 @@ describe('publishing', () => {
     const digest = await stageCapture(
       store,
       { source: 'orders', id: POINT, attempt: 1 },
-      { artifacts, consistency, versions, startedAt: createdAt, ...sizes, ...(reference && { reference }) },
+      {
+        artifacts,
+        consistency,
+        versions,
+        startedAt: createdAt,
+        recipients: [],
+        ...sizes,
+        ...(reference && { reference }),
+      },
     )
     const puts: string[] = []
     const seen: Store = {

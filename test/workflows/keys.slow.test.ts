@@ -163,6 +163,14 @@ testWithWorkers('a worker without an identity takes backups that the break-glass
   expect(await canDecrypt(next)).toBe(false)
 })
 
+testWithWorkers('a manifest names the recipients of the worker that encrypted the data', async () => {
+  const [data, control] = [workerWith({ recipients: [old] }), workerWith({ recipients: [next] })]
+  const activities = { ...control.activities, dump: async (input: unknown) => data.activities['dump']?.(input) }
+  const taken = (await runWorkflow({ ...control, activities }, 'backup', { source: 'plans' })) as { id: string }
+  const { manifest } = await (await data.services.catalog('hot')).readManifest('plans', taken.id)
+  expect(manifest.encryption.recipients).toEqual([old.recipient])
+})
+
 testWithWorkers('rotation lets the new recipients and break-glass key decrypt, without rewriting data', async () => {
   const worker = workerWith({ recipients: [next], breakGlass: newSafe, identityFile: old.file })
   const store = await worker.services.store('hot')

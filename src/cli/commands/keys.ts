@@ -23,7 +23,7 @@ export function addKeyCommands(program: CliCommand): void {
     .handle(runKitExport)
   keys
     .command('check [source]')
-    .description('check that the oldest recovery points can still be decrypted')
+    .description('check that the recovery points can still be decrypted')
     .startsWorkflow('checkKeys', ({ sources }) => sources.flatMap(formatKeyCheckResult))
   keys
     .command('rotate [source]')

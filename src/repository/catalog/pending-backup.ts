@@ -85,6 +85,9 @@ export type StagedBackup = BackupOutput & {
   delta?: Pick<Manifest, 'parents' | 'deltaNumber'>
 }
 
+/** A staged backup, with the age recipients for which the worker that uploaded it has encrypted the data. */
+type StagingRecord = StagedBackup & { recipients: string[] }
+
 type BackupAttempt = { source: string; id: string; attempt: number }
 
 const stagedKey = ({ source, id, attempt }: BackupAttempt): string =>
@@ -94,7 +97,7 @@ const stagedKey = ({ source, id, attempt }: BackupAttempt): string =>
  * Stores the result of a backup attempt. Returns the digest that `readStagedBackup` checks, so that a tampered result
  * is never signed.
  */
-export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged: StagedBackup): Promise<string> {
+export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged: StagingRecord): Promise<string> {
   const bytes = Buffer.from(JSON.stringify(staged))
   await store.put(stagedKey(ref), bytes, { ifAbsent: false })
   return blake3Hex(bytes)
@@ -106,7 +109,7 @@ export async function writeStagedBackup(store: Store, ref: BackupAttempt, staged
  * @throws NOT_FOUND if the attempt did not finish or its result was deleted.
  * @throws INTEGRITY if the content does not match the digest.
  */
-export async function readStagedBackup(store: Store, ref: BackupAttempt & { digest: string }): Promise<StagedBackup> {
+export async function readStagedBackup(store: Store, ref: BackupAttempt & { digest: string }): Promise<StagingRecord> {
   const key = stagedKey(ref)
   const bytes = await readObject(store, key).catch(ignoreErrorCodes('NOT_FOUND'))
   if (!bytes)
@@ -119,5 +122,5 @@ export async function readStagedBackup(store: Store, ref: BackupAttempt & { dige
       object: key,
       next: 'find out who else writes to the repository, then start the backup again',
     })
-  return JSON.parse(bytes.toString()) as StagedBackup
+  return JSON.parse(bytes.toString()) as StagingRecord
 }

@@ -118,6 +118,36 @@ export function buildAgeHeader(fileKey: Buffer, recipients: readonly string[]): 
   return Buffer.concat([signed, Buffer.from(` ${toUnpaddedBase64(computeHeaderMac(fileKey, signed))}\n`)])
 }
 
+/** The result of comparing an age header with the recipients that a record lists for it. */
+export interface HeaderComparison {
+  /** The recipients (`age1…`) of the given identities that open the header. */
+  openedBy: string[]
+  /** False if the header was certainly not written for exactly the listed recipients. */
+  isAsListed: boolean
+}
+
+/**
+ * Compares an age header with the recipients that a record lists for it. A header does not name its recipients, so this
+ * can only count them, and try the given identities.
+ *
+ * @throws INTEGRITY if the header's MAC is wrong.
+ */
+export function compareHeader(
+  header: Buffer,
+  listed: readonly string[],
+  identities: readonly AgeIdentity[],
+  object: string,
+): HeaderComparison {
+  const openedBy = identities.filter((identity) => unwrapFileKey(header, [identity], object)).map(encodeRecipient)
+  const count = listed.filter((recipient) => decodeBech32Key(recipient, 'age')).length
+  const isAsListed =
+    parseX25519Stanzas(header).length === count &&
+    identities.map(encodeRecipient).every((own) => listed.includes(own) === openedBy.includes(own))
+  return { openedBy, isAsListed }
+}
+
+const encodeRecipient = ({ recipient }: AgeIdentity): string => bech32.encode('age', bech32.toWords(recipient))
+
 interface Stanza {
   share: Buffer
   body: Buffer

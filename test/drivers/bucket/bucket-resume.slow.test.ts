@@ -72,7 +72,10 @@ it('a full backup resumes across three attempts, and its chunk index covers the 
   expect(await shop.contents()).toBe(before)
 })
 
-it('the dump activity passes its checkpoint to the next attempt in heartbeat details', async () => {
+it.each([
+  ['passes its checkpoint to the next attempt in heartbeat details', false, [1, 2]],
+  ['starts over if the next attempt encrypts for other recipients', true, [2]],
+])('the dump activity %s', async (_, isRekeyed, attempts) => {
   const { store, identity } = bench.repository
   const catalog = catalogOn(store)
   const services = {
@@ -98,8 +101,11 @@ it('the dump activity passes its checkpoint to the next attempt in heartbeat det
   await expect(inActivity(() => dump(input), 1, { heartbeat, signal: stopping.signal })).rejects.toMatchObject({
     code: 'CANCELLED',
   })
+  // The recipient of the example in age's manual.
+  if (isRekeyed)
+    services.config.encryption.breakGlass = 'age1ql3z7hjy54pw3hyww5ayyfg7zqgvc7w3j2elw8zmrj2kg5sfn9aqmcac8p'
   const { attempt, digest } = await inActivity(() => dump(input), 2, { heartbeatDetails: last })
-  expect(listAttempts(await readStagedBackup(store, { source: 'orders', id, attempt, digest }))).toEqual([1, 2])
+  expect(listAttempts(await readStagedBackup(store, { source: 'orders', id, attempt, digest }))).toEqual(attempts)
 })
 
 it('a retry starts over if the worker cannot read the checkpoint', async () => {

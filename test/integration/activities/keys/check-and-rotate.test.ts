@@ -1,7 +1,7 @@
 /**
  * Tests key rotation and key checks for recovery points that exist only as replicas or are in an archive storage class.
  */
-import { mkdtemp, rm } from 'node:fs/promises'
+import { mkdtemp, readFile, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, describe, expect, it } from 'vitest'
@@ -68,14 +68,22 @@ function archiving(store: Store): Store {
   }
 }
 
-async function take(id: string, ...repositories: ('hot' | 'dr')[]): Promise<void> {
+const take = (id: string, ...repositories: ('hot' | 'dr')[]) =>
+  takeFor(id, { actual: [old], recorded: [old] }, repositories)
+
+/** Stores a recovery point that is encrypted for the `actual` keys, with a manifest that names the `recorded` keys. */
+async function takeFor(
+  id: string,
+  keys: Record<'actual' | 'recorded', Identity[]>,
+  repositories: ('hot' | 'dr')[] = ['hot'],
+): Promise<void> {
   for (const repository of repositories) {
     const store = stores[repository]
     const sink = createArtifactSink({
       store,
       prefix: dataPrefix('orders', id),
       attempt: 1,
-      recipients: [old.recipient],
+      recipients: keys.actual.map(({ recipient }) => recipient),
     })
     const artifact = await sink.storeBytes({
       part: 'database',
@@ -84,12 +92,14 @@ async function take(id: string, ...repositories: ('hot' | 'dr')[]): Promise<void
       bytes: Buffer.from(`of ${id}`),
     })
     await catalogOn(store).publishManifest(
-      manifestOf('orders', id, [artifact], { encryption: { recipients: [old.recipient] } }),
+      manifestOf('orders', id, [artifact], {
+        encryption: { recipients: keys.recorded.map(({ recipient }) => recipient) },
+      }),
     )
   }
 }
 
-function worker(recipient: Identity, identity: Identity) {
+function worker(recipient: Identity, identity: Pick<Identity, 'file'>) {
   const config = parseConfig(
     `
 repositories: { hot: { type: folder, path: /hot }, dr: { type: folder, path: /dr } }
@@ -220,5 +230,40 @@ describe('a recovery point in an archive class', () => {
     })
     archived.add(MIDDLE)
     expect(await worker(old, old).check()).toEqual({ source: 'orders', replicas: [{ repository: 'dr', archived: 2 }] })
+  })
+})
+
+describe('a recovery point that is not the oldest', () => {
+  const namesIt = { code: 'KEY_WRONG', message: expect.stringContaining(YOUNG) }
+  let both: { file: string }
+  beforeEach(async () => {
+    both = { file: join(dir, 'both.txt') }
+    await writeFile(both.file, (await readFile(old.file, 'utf8')) + (await readFile(next.file, 'utf8')))
+    await takeFor(OLD, { actual: [next], recorded: [next] })
+  })
+
+  it('fails the check if the worker cannot decrypt it', async () => {
+    await take(YOUNG, 'hot')
+    await expect(worker(next, next).check()).rejects.toMatchObject(namesIt)
+    await worker(next, both).check()
+  })
+
+  it('fails the check and the rotation if the key in its manifest does not open it', async () => {
+    await takeFor(YOUNG, { actual: [old], recorded: [next] })
+    await expect(worker(next, next).check()).rejects.toMatchObject(namesIt)
+    expect(await worker(next, next).rotate()).toMatchObject({ problems: [{ id: YOUNG, code: 'KEY_WRONG' }] })
+  })
+
+  it('fails the check while only an earlier key opens it, and is repaired by one rotation', async () => {
+    await takeFor(YOUNG, { actual: [old], recorded: [next] })
+    await expect(worker(next, both).check()).rejects.toMatchObject(namesIt)
+    expect(await worker(next, both).rotate()).toMatchObject({ ids: [YOUNG], formerRecipients: { [old.recipient]: 1 } })
+    expect(await worker(next, both).rotate()).toMatchObject({ rotated: 0 })
+    await worker(next, next).check()
+  })
+
+  it('is rotated if its header has fewer keys than its manifest', async () => {
+    await takeFor(YOUNG, { actual: [next], recorded: [next, third] })
+    expect(await worker(third, next).rotate(true)).toMatchObject({ ids: [OLD, YOUNG] })
   })
 })

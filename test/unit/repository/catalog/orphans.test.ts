@@ -1,7 +1,7 @@
 import { beforeEach, expect, it } from 'vitest'
 import type { Catalog } from '../../../../src/repository/catalog/catalog.ts'
 import { dataPrefix, manifestKey, pointPrefix, reservationKey } from '../../../../src/repository/catalog/layout.ts'
-import { type StagedBackup, writeStagedBackup } from '../../../../src/repository/catalog/pending-backup.ts'
+import { writeStagedBackup } from '../../../../src/repository/catalog/pending-backup.ts'
 import { createMemoryStore, type MemoryStore } from '../../../support/memory-store.ts'
 import { catalogOn, keysIn, manifestOf, buildTestVerificationRecord, putArtifact } from '../../../support/catalog.ts'
 
@@ -27,7 +27,7 @@ async function writeAttemptLeftovers(attempt: number): Promise<void> {
   const key = `${dataPrefix('orders', ID)}database.${attempt}.zst.age`
   await store.put(key, Buffer.from('of another try'), { ifAbsent: false })
   await store.startUpload(`${key}.more`)
-  await writeStagedBackup(store, { source: 'orders', id: ID, attempt }, { artifacts: [] } as unknown as StagedBackup)
+  await writeStagedBackup(store, { source: 'orders', id: ID, attempt }, { artifacts: [] } as never)
 }
 
 async function publish(): Promise<string[]> {

@@ -59,6 +59,7 @@ it('does not publish a pgBackRest backup whose parent was deleted by another wor
   }
   const digest = await writeStagedBackup(store, place, {
     ...staged,
+    recipients: [],
     reference: createReference('incremental', ['full']),
   })
   const input = { ...place, digest, kind: 'incremental' as const, tags: [], workflowId: 'w', runId: 'r' }
