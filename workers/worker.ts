@@ -50,6 +50,7 @@ import { createScratchGroupActivities } from '../activities/rehearsal/scratch-st
 import { WatchdogInterceptor } from '../activities/runtime/watchdog-interceptor.ts'
 import { viewConfigAsOf } from '../src/config/as-of.ts'
 import type { Config } from '../src/config/schema.ts'
+import { ACTIVITY_EFFECTS, type ActivityEffect } from '../src/contract/activity-effects.ts'
 import {
   BULK_QUEUE,
   CONTROL_QUEUE,
@@ -443,6 +444,9 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
     ...createNotifyActivities(services),
   }
   const host = { ...data, ...createHostActivities(services), ...createScratchGroupActivities(services) }
+  // If this reports a missing property, declare the effect of that activity in src/contract/activity-effects.ts.
+  type Registered = keyof (typeof control & typeof host & ReturnType<typeof createLastingActivities>)
+  ACTIVITY_EFFECTS satisfies Record<Registered, ActivityEffect>
   const activities: Record<TaskQueue['role'], ActivitiesByName> = { control, data, host }
   return { services, activities, watchdog }
 }

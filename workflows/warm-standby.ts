@@ -28,6 +28,7 @@ function showState(state: WarmStandbyState): void {
   upsertMemo({
     warmStandby: {
       server,
+      locationDigest: state.locationDigest,
       database,
       recoveryPoint,
       dataTime,

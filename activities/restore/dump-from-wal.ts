@@ -6,6 +6,7 @@ import {
   type RoutePlan,
   TEMPORARY_REPOSITORY,
 } from '../../src/contract/wal-recovery.ts'
+import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Warning } from '../../src/core/warnings.ts'
 import { readHistory } from '../../src/monitoring/status/read-history.ts'
 import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
@@ -34,6 +35,8 @@ interface DumpRequest {
   fillsUnlogged: boolean
   /** The reserved recovery point. If absent, the dump goes to a temporary repository on this worker. */
   point?: RecoveryPointRef
+  /** Set by `guardActivity`. */
+  unappliedConfig?: Manifest['unappliedConfig']
 }
 
 /** A recovered dump. With `staged`, the workflow must still publish it. */
@@ -119,7 +122,10 @@ async function replayAndDump(services: Services, job: ReplayJob & AttemptContext
     return staged
   }
   if (point) {
-    const { attempt, digest } = await stageBackup(services, job, point, (createSink) => dump(point.id, createSink()))
+    const { attempt, digest } = await stageBackup(services, job, point, async (createSink) => ({
+      ...(await dump(point.id, createSink())),
+      unappliedConfig: request.unappliedConfig,
+    }))
     return { ...point, ...outcome, staged: { attempt, digest } }
   }
 

@@ -1,15 +1,10 @@
 /** Refuses the activities that must not run with this worker's configuration. */
 import { hostname } from 'node:os'
 import { Context } from '@temporalio/activity'
-import { digestTarget, type TargetNames } from '../../src/config/digests.ts'
+import { digestTarget, parseTargetKey, type TargetNames } from '../../src/config/digests.ts'
 import { findWarmStandby } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
-import {
-  BACKUP_ACTIVITIES,
-  PREVIEW_ACTIVITIES,
-  PRUNING_ACTIVITIES,
-  WRITING_ACTIVITIES,
-} from '../../src/contract/guarded-activities.ts'
+import { type ActivityGuard, findActivityGuard } from '../../src/contract/activity-effects.ts'
 import type { RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import type { RunContext } from '../../src/contract/run-context.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -20,64 +15,75 @@ import type { Services } from './services.ts'
 /** The fields of the inputs that name a live system. */
 interface GuardedInput extends TargetNames {
   destination?: RestoreDestination
+  repository?: string
   dryRun?: boolean
 }
 
 const WORKER = `${process.pid}@${hostname()}`
 
 /**
- * Runs an activity, unless it is one of src/contract/guarded-activities.ts and this worker's configuration is not the
- * expected one. A backup that runs nevertheless gets the input field `unappliedConfig`. The result of a preview gets
- * the field `runContext`, with its targets.
+ * Runs an activity, unless this worker's configuration fails the guard that follows from the activity's effect (see
+ * src/contract/activity-effects.ts). A backup that runs nevertheless gets the input field `unappliedConfig`. The result
+ * of a preview gets the field `runContext`, with its targets.
  *
  * @throws CONFIG_DIFFERS before the activity has any effect.
  */
 export async function guardActivity(
   services: Services,
-  { input, targets: expected = {}, acceptsUnappliedConfig }: RunContext & { input: GuardedInput },
+  { input, targets = {}, acceptsUnappliedConfig }: RunContext & { input: GuardedInput },
   activity: (input: unknown) => Promise<unknown>,
 ): Promise<unknown> {
-  const { activityType: type } = Context.current().info
-  const isBackup = BACKUP_ACTIVITIES.includes(type)
-  const isPreview = PREVIEW_ACTIVITIES.includes(type)
+  const guard = findActivityGuard(Context.current().info.activityType)
+  if (!guard) return activity(input)
+  if (guard.needsRunTargets) await requireTargets(services.config, targets)
 
-  // A safety backup inherits the targets of its restore, because a backup of another server would protect nothing.
-  const hasTarget = isPreview || (Object.keys(expected).length > 0 && (isBackup || WRITING_ACTIVITIES.includes(type)))
-  const targets = hasTarget ? await digestTargets(services.config, type, input) : {}
-  const [changed] = Object.entries(targets).find(([key, digest]) => (expected[key] ?? digest) !== digest) ?? []
-  if (changed)
-    throw refusal(
-      `The worker ${WORKER} refuses the step ${type}: in its configuration, ${changed} is another server than when this run inspected it`,
-      changed,
-      'give every worker the same holdfast.yaml and environment. If the server has changed, start the run again',
-    )
-  if (isPreview) {
+  // The later steps of the run must find the servers that the preview has seen.
+  if (guard.fixesTarget) {
+    const fixed = await digestTargets(services.config, listTargets(services.config, guard, input))
     const result = await activity(input)
-    return Object.keys(targets).length > 0 ? { ...(result as object), runContext: { targets } } : result
+    return Object.keys(fixed).length > 0 ? { ...(result as object), runContext: { targets: fixed } } : result
   }
 
-  const needsApplied = isBackup || (PRUNING_ACTIVITIES.includes(type) && !input.dryRun)
-  const parts = (needsApplied && input.source && (await services.listUnappliedParts?.(input.source))) || []
+  // Without a preview, the applied configuration says what is right.
+  const { needsApplied, canMarkBackup, action } = guard
+  const unapplied = needsApplied && !input.dryRun ? await services.listUnappliedParts?.(input.source) : undefined
+  const parts = needsApplied?.filter((part) => unapplied?.includes(part)) ?? []
   if (parts.length === 0) return activity(input)
-  const unappliedConfig = { worker: WORKER, parts }
-  if (isBackup && acceptsUnappliedConfig) return activity({ ...input, unappliedConfig })
+  if (canMarkBackup && acceptsUnappliedConfig) return activity({ ...input, unappliedConfig: { worker: WORKER, parts } })
+  const object = input.source ?? input.group ?? input.repository
   throw refusal(
-    `The worker ${WORKER} does not ${isBackup ? 'back up' : 'delete backups of'} ${input.source}: its configuration differs from the applied one in the ${formatList(parts)}`,
-    input.source,
+    `The worker ${WORKER} does not ${action} ${object ?? 'any source'}: its configuration differs from the applied one in the ${formatList(parts)}`,
+    object,
     SAME_CONFIG_ADVICE,
   )
 }
 
-/** Returns the digests of the live systems that an activity acts on. A new instance is none. */
-async function digestTargets(config: Config, type: string, { source, group, server, destination }: GuardedInput) {
-  const list = (): TargetNames[] => {
-    if (type.endsWith('Promotion') && source) return [{ server: findWarmStandby(config.sources[source])?.server }]
-    if (!destination) return [{ source, group, server }]
-    const named = 'server' in destination && destination.server ? [{ server: destination.server.name }] : []
-    return destination.kind === 'in-place' ? [{ source }, ...named] : named
-  }
-  const digests = await Promise.all(list().map((names) => digestTarget(config, names)))
-  return Object.assign({}, ...digests) as Record<string, string>
+/**
+ * Compares all targets of the run, and not only those that the input names. This also covers a step whose input names
+ * none, such as the stop of an application.
+ */
+async function requireTargets(config: Config, expected: Record<string, string>): Promise<void> {
+  const actual = await digestTargets(config, Object.keys(expected).map(parseTargetKey))
+  const changed = Object.keys(actual).find((key) => actual[key] !== expected[key])
+  if (changed === undefined) return
+  throw refusal(
+    `The worker ${WORKER} refuses the step ${Context.current().info.activityType}: in its configuration, ${changed} is another server than when this run inspected it`,
+    changed,
+    'give every worker the same holdfast.yaml and environment. If the server has changed, start the run again',
+  )
+}
+
+/** Lists the live systems that a preview inspects. A new instance is none. */
+function listTargets(config: Config, { fixesTarget }: ActivityGuard, input: GuardedInput): TargetNames[] {
+  const { source, group, server, destination } = input
+  if (fixesTarget === 'warm-standby') return [{ server: findWarmStandby(config.sources[source ?? ''])?.server }]
+  if (!destination) return [{ source, group, server }]
+  const named = 'server' in destination && destination.server ? [{ server: destination.server.name }] : []
+  return destination.kind === 'in-place' ? [{ source }, ...named] : named
+}
+
+async function digestTargets(config: Config, targets: TargetNames[]): Promise<Record<string, string>> {
+  return Object.assign({}, ...(await Promise.all(targets.map((names) => digestTarget(config, names)))))
 }
 
 /**

@@ -45,7 +45,7 @@ export interface Services {
    * Returns the parts of a source's settings that differ from the applied configuration. Absent outside a worker, and
    * under `holdfast up`, which applies its own.
    */
-  listUnappliedParts?(source: string): Promise<string[]>
+  listUnappliedParts?(source?: string): Promise<string[]>
   store(repository: string): Promise<Store>
   /** With `isPresent`, a run that reads the repositories as of an earlier time gets the present, writable catalog. */
   catalog(repository: string, options?: { isPresent: boolean }): Promise<Catalog>

@@ -4,6 +4,7 @@
  */
 import { hash } from 'node:crypto'
 import canonicalize from 'canonicalize'
+import { SOURCE_PARTS, type SourcePart } from '../contract/activity-effects.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
 import { commonSourceFields } from '../driver-kit/source-config.ts'
 import { getTraits } from '../drivers/registry.ts'
@@ -11,16 +12,12 @@ import { parseAnyConnection } from '../postgres/connection/conninfo.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
 import { mapSettings } from '../util/settings/setting-kinds.ts'
 import { listWrittenSources } from './discovery/server-sources.ts'
-import { listReplicaTargets, listSourceRepositories } from './lookup.ts'
+import { findWarmStandby, listReplicaTargets, listSourceRepositories } from './lookup.ts'
 import { listGroupServers } from './nodes.ts'
 import { type Config, type FailoverGroupConfig, type SourceConfig, sourceSchema } from './schema.ts'
 import { findSourceGroup } from './sites.ts'
 
-const SOURCE_PARTS = ['server', 'contents', 'repositories', 'retention', 'encryption keys'] as const
-/** A group of settings of a source. Messages use these names. */
-export type SourcePart = (typeof SOURCE_PARTS)[number]
-
-/** The digest of each part of a source. `server` is absent if this machine cannot read the secret that names it. */
+/** The digest of each part of a source. A part is absent if this machine cannot read the secret of its server. */
 export type SourceDigests = Partial<Record<SourcePart, string>>
 /** The digests of each source of the configuration file, by name. */
 export type ConfigDigests = Record<string, SourceDigests>
@@ -63,6 +60,9 @@ export const listDifferingParts = (expected: SourceDigests, actual: SourceDigest
 async function digestSettings(config: Config, name: string, source: SourceConfig): Promise<SourceDigests> {
   const { archives = [], pitrWindow } = getTraits(source)
   const server = await digestSourceServer(config, name, source)
+  const overrides = Object.values(config.serverSources?.get(name)?.settings.allDatabases?.settings ?? {})
+  const standbys = [findWarmStandby(source), ...overrides.map(({ warmStandby }) => warmStandby)].filter((own) => !!own)
+  const standbyDigests = await Promise.all(standbys.map((standby) => digestWarmStandby(config, standby)))
   const plain = mapSettings(sourceSchema, source, ({ kind, value }) => (kind ? undefined : value))
   const repositories = listSourceRepositories(source).map((repository) => config.repositories[repository])
   const { recipients, breakGlass } = config.encryption
@@ -84,7 +84,17 @@ async function digestSettings(config: Config, name: string, source: SourceConfig
       ),
     }),
     'encryption keys': digest([recipients.toSorted(), breakGlass]),
+    ...(!standbyDigests.includes(undefined) && { 'warm standby': digest(standbyDigests.toSorted()) }),
   }
+}
+
+/** Returns the digest of a warm standby's server and database, or undefined if this machine cannot locate the server. */
+export async function digestWarmStandby(
+  config: Config,
+  { server, database }: { server?: string; database?: string },
+): Promise<string | undefined> {
+  const [location] = Object.values(await digestTarget(config, { server: server ?? '' }))
+  return location && digest([server, location, database])
 }
 
 /** The names that a step acts on. With `server`, the source is only the origin of the data. */
@@ -112,6 +122,13 @@ export async function digestTarget(config: Config, { source, server, group }: Ta
   }
   const settings = config.failoverGroups[group ?? '']
   return toEntry(`failoverGroups.${group}`, settings && digest(locateSites(settings)))
+}
+
+/** Returns the names for a key of the result of {@link digestTarget}. */
+export function parseTargetKey(key: string): TargetNames {
+  const name = key.slice(key.indexOf('.') + 1)
+  if (key.startsWith('servers.')) return { server: name }
+  return key.startsWith('sources.') ? { source: name } : { group: name }
 }
 
 async function digestSourceServer(config: Config, name: string, source: SourceConfig): Promise<string | undefined> {

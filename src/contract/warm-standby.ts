@@ -14,6 +14,8 @@ export interface StandbyDifference extends Warning {
 /** A warm standby, as the last run saw it. Each run puts this value into its memo, from which the status reads it. */
 export interface WarmStandbyState {
   server: string
+  /** Identifies the address that the name `server` stood for, and the configured database. Set by an update. */
+  locationDigest?: string
   database: string
   recoveryPoint: string
   /** The time up to which the standby has the writes of the source (ISO 8601). */

@@ -10,9 +10,9 @@ import {
   digestSource,
   getWrittenName,
   listDifferingParts,
-  type SourcePart,
 } from '../config/digests.ts'
 import type { Config } from '../config/schema.ts'
+import type { SourcePart } from '../contract/activity-effects.ts'
 import { formatList, formatShortList } from '../core/format.ts'
 import { readStoredValue, writeStoredValue } from './stored-values.ts'
 import { listLiveProcesses } from './task-queues.ts'
@@ -54,11 +54,19 @@ export async function recordAppliedConfig(client: Client, config: Config): Promi
   return Object.keys(digests).filter((source) => digests[source]?.server === undefined)
 }
 
-/** Returns the parts of a source that differ from the applied configuration. None differ if it was never applied. */
-export async function listUnappliedParts(client: Client, config: Config, source: string): Promise<SourcePart[]> {
+/**
+ * Returns the parts of a source that differ from the applied configuration. None differ if it was never applied.
+ *
+ * @param source - If undefined, returns the parts that differ in any source of `config`.
+ */
+export async function listUnappliedParts(client: Client, config: Config, source?: string): Promise<SourcePart[]> {
+  const applied = (await readStoredValue<ConfigDigests>(client, APPLIED_CONFIG)) ?? {}
+  if (source === undefined) {
+    const own = Object.entries(await digestConfig(config))
+    return [...new Set(own.flatMap(([name, digests]) => listDifferingParts(applied[name] ?? {}, digests)))]
+  }
   const name = getWrittenName(config, source)
-  const applied = (await readStoredValue<ConfigDigests>(client, APPLIED_CONFIG))?.[name]
-  return applied ? listDifferingParts(applied, await digestSource(config, name)) : []
+  return applied[name] ? listDifferingParts(applied[name], await digestSource(config, name)) : []
 }
 
 /** Returns the sources of a configuration that were applied with other settings. */

@@ -4,6 +4,7 @@
 import { lstat, mkdir } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
+import { digestWarmStandby } from '../config/digests.ts'
 import { getSourceConfig, getWarmStandby, listSourceRepositories } from '../config/lookup.ts'
 import type { Config } from '../config/schema.ts'
 import { resolveServerConnection } from '../config/server-destination.ts'
@@ -231,6 +232,7 @@ export async function updateWarmStandby(
       ...(await findDifferences(locked, standby)),
       ...move,
       source,
+      locationDigest: await digestWarmStandby(services.config, locked.settings),
       reason: move.reason && leftovers > 0 ? `${move.reason}, and an earlier load was interrupted` : move.reason,
       comparedAt: standby.details.comparedAt,
       isVerified: schemaVerifiedIn !== undefined && !hasFailed,

@@ -155,6 +155,10 @@ describe('if a worker has another server', () => {
     expect(await listIds()).toHaveLength(2)
   })
 
+  test('it rotates no keys', async () => {
+    expect((await cli('keys', 'rotate')).stderr).toContain('CONFIG_DIFFERS')
+  })
+
   test('a scheduled backup waits until it has the applied configuration', async () => {
     await client.schedule.getHandle('holdfast/shop/logical').trigger()
     const findRun = async () =>

@@ -43,7 +43,7 @@ import {
   type OperationKind,
   PRIORITY,
 } from '../../src/contract/queues-and-roles.ts'
-import { isGuardedActivity } from '../../src/contract/guarded-activities.ts'
+import { findActivityGuard } from '../../src/contract/activity-effects.ts'
 import { runGuardedActivity } from './hand-over.ts'
 import { recordFailedHost, rootFailure, workflowFailure } from './failure.ts'
 import type { WarmStandbyActivities } from '../../activities/restore/warm-standby.ts'
@@ -160,7 +160,7 @@ function createProxy<A>(options: ActivityOptions, scratchGroup?: ScratchGroupRef
   }
   return new Proxy({} as ActivityProxy<A>, {
     get: (_, name: string) => (input: unknown, summary?: string) =>
-      isGuardedActivity(name)
+      findActivityGuard(name)
         ? runGuardedActivity(() => schedule(name, input, summary), host === undefined)
         : schedule(name, input, summary),
   })

@@ -1,4 +1,4 @@
-/** Offers an activity that a worker has refused to the other workers. See src/contract/guarded-activities.ts. */
+/** Offers an activity that a worker has refused to the other workers. See src/contract/activity-effects.ts. */
 import { sleep } from '@temporalio/workflow'
 import { splitRunContext } from '../../src/contract/run-context.ts'
 import { rootFailure } from './failure.ts'

@@ -2,7 +2,7 @@
 import { upsertMemo, workflowInfo } from '@temporalio/workflow'
 import type { ScratchGroupRef } from '../../activities/rehearsal/scratch-steps.ts'
 import type { SiteOutage } from '../../src/contract/drills.ts'
-import { isGuardedActivity } from '../../src/contract/guarded-activities.ts'
+import { findActivityGuard } from '../../src/contract/activity-effects.ts'
 import type { RunContext } from '../../src/contract/run-context.ts'
 
 /**
@@ -49,6 +49,6 @@ export function acceptUnappliedConfig(): void {
 /** Adds the context of this run to the input of the activity `name`. */
 export function addRunContext(name: string, input: unknown): unknown {
   const { outage, asOf } = readMemo()
-  const runContext = { outage, asOf, ...(isGuardedActivity(name) && { ...learned, targets: getTargets() }) }
+  const runContext = { outage, asOf, ...(findActivityGuard(name) && { ...learned, targets: getTargets() }) }
   return Object.values(runContext).some(Boolean) ? { ...(input as object), runContext } : input
 }

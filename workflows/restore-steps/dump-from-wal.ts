@@ -10,6 +10,7 @@ import {
 } from '../../src/contract/wal-recovery.ts'
 import { cleanupWorker, control, controlCleanup, dataWorker, findRepositoryWorker } from '../lib/activity-options.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from '../lib/failure.ts'
+import { acceptUnappliedConfig } from '../lib/run-context.ts'
 import type { Run } from '../lib/run-state.ts'
 import { withLocks } from '../lib/with-locks.ts'
 import { safetyBackupError } from './protect-source.ts'
@@ -147,11 +148,28 @@ async function recoverMoment(job: RestoreJob, walSource: string, moment: Moment)
   if (host && !point) run.onRollback('discardInstance', discard(`${instance}d`, source))
   const dump = () =>
     dataWorker(host, 'restore').dumpFromWal({ source, replay, point, instance, fillsUnlogged: isLastCommit }, time)
-  const { staged, id, endsAtDrop, ...dumped } = await run.step('dumpFromWal', dump)
+  const { staged, id, endsAtDrop, ...dumped } = await run.step('dumpFromWal', () =>
+    dump().catch((error: unknown) => {
+      // A recovery must not wait for `holdfast apply`. If no worker has the applied configuration, the dump is marked.
+      if (rootFailure(error).code !== 'CONFIG_DIFFERS') throw error
+      acceptUnappliedConfig()
+      return dump()
+    }),
+  )
 
   const description = `recovered from the WAL of ${walSource}`
-  if (point && staged)
-    await control.publish({ ...staged, ...point, kind: 'recovered', tags: [], description, workflowId, runId })
+  if (point && staged) {
+    const published = await control.publish({
+      ...staged,
+      ...point,
+      kind: 'recovered',
+      tags: [],
+      description,
+      workflowId,
+      runId,
+    })
+    run.warn('unapplied-config', published.configWarning)
+  }
   const described = describeReplayOutcome(replay, { ...dumped, endsAtDrop }, isLastCommit)
   run.notes.push(described.note)
   run.addWarnings(described.warnings)

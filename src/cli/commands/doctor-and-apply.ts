@@ -135,7 +135,7 @@ export function applyConfig(
         ),
         ...differingWorkers.map(
           (worker) =>
-            `warning: ${describeDifferingWorker(worker)}. It prunes nothing there, and its backups do not count, until it has this holdfast.yaml`,
+            `warning: ${describeDifferingWorker(worker)}. ${worker.parts.every((part) => part === 'warm standby') ? 'It updates no warm standby there' : 'It prunes nothing there, and its backups do not count,'} until it has this holdfast.yaml`,
         ),
         hasAcknowledgedStateLoss ? "cleared   the notice that Temporal's state was lost; retention resumes" : undefined,
         schedules ? undefined : 'No schedule was changed. To create them: holdfast apply',

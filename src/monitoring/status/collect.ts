@@ -122,7 +122,7 @@ export function createOverviewCollector(
           ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
           // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
           ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
-          ...describeWarmStandby(settings, standbyRuns.get(source), points, now, copies.get(source)),
+          ...(await describeWarmStandby(config, settings, standbyRuns.get(source), points, now, copies.get(source))),
           withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
           archiverFailure,
           serverProblems,

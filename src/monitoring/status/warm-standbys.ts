@@ -1,4 +1,6 @@
 /** Reads the state of warm standbys from their last runs, and derives their health problems. */
+import { digestWarmStandby } from '../../config/digests.ts'
+import type { Config } from '../../config/schema.ts'
 import { findWarmStandby } from '../../config/lookup.ts'
 import type { SourceConfig } from '../../config/sections/sources.ts'
 import { type WarmStandbyStatus, formatDifferences, type WarmStandbyState } from '../../contract/warm-standby.ts'
@@ -15,15 +17,17 @@ import type { SourceFacts } from './overview.ts'
  * @param runs - The last runs on the standby. Undefined if Temporal was not read.
  * @param copies - The recovery points of the source in each of its repositories.
  */
-export function describeWarmStandby(
+export async function describeWarmStandby(
+  config: Config,
   source: SourceConfig,
   runs: readonly RunListing[] | undefined,
   points: readonly PointSummary[],
   now: number,
   copies = points,
-): Pick<SourceFacts, 'warmStandby' | 'promotionSeconds'> {
-  const server = findWarmStandby(source)?.server
-  if (server === undefined || !runs) return {}
+): Promise<Pick<SourceFacts, 'warmStandby' | 'promotionSeconds'>> {
+  const settings = findWarmStandby(source)
+  if (!settings || !runs) return {}
+  const { server } = settings
 
   // A promotion may have waited for its confirmation while later updates ran.
   const getEnd = ({ endedAt }: RunListing) => Date.parse(endedAt ?? '') || now
@@ -34,7 +38,11 @@ export function describeWarmStandby(
   const promotions = copies.flatMap(({ promotion }) => promotion ?? [])
   const promotion = promotions.findLast(({ at }) => !lastRun || Date.parse(at) > Date.parse(lastRun.startedAt))
   const last: WarmStandbyState | undefined = promotion ? { ...promotion, isPromoted: true } : lastRun?.warmStandby
-  const state = last?.server === server ? last : undefined
+
+  // The name of the server may stand for another address than in that run.
+  const configured = await digestWarmStandby(config, settings)
+  const hasMoved = configured !== undefined && (last?.locationDigest ?? configured) !== configured
+  const state = last?.server === server && !hasMoved ? last : undefined
   const updates = newestEndedFirst.filter(({ type }) => type === 'updateWarmStandby')
   const ended = updates.find(({ endedAt, outcome }) => endedAt !== undefined && outcome !== 'cancelled')
 

@@ -75,3 +75,12 @@ test('the target of a named server is its host and port', async () => {
   expect(await read('host=db2 dbname=postgres')).toEqual(await read('host=db2 dbname=template1 user=admin'))
   expect(await read('host=db2')).not.toEqual(await read('host=db3'))
 })
+
+test('compares the server of a warm standby as a part of its own', async () => {
+  const read = async (host: string) => {
+    const servers = { spare: { connection: `host=${host} dbname=postgres` } }
+    return (await digestConfig(configure({ ...SHOP, warmStandby: { server: 'spare' } }, { servers })))['shop'] ?? {}
+  }
+  expect(listDifferingParts(await read('db2'), await read('db2'))).toEqual([])
+  expect(listDifferingParts(await read('db2'), await read('db3'))).toEqual(['warm standby'])
+})
