@@ -46,6 +46,8 @@ const RESTORES_IN_PLACE = [
 ]
 
 const FAILOVER = [
+  'failover/archive-catch-up',
+  'failover/concurrent-fences',
   'failover/dns-rfc2136',
   'failover/failover-complete-fence',
   'failover/failover-failback',

@@ -198,6 +198,7 @@ export const ACTIVITY_EFFECTS = {
   signsOfLife: 'reads',
   isAcceptingWrites: 'reads',
   inspect: 'reads',
+  awaitReplicas: 'changes-own-work',
   hasWalBeyond: 'reads',
   diagnoseStreaming: 'reads',
   checkPlanStep: 'reads',
