@@ -92,9 +92,11 @@ export function parseNameValuePairs(pairs: string[], option: string, example: st
   return Object.fromEntries(
     pairs.map((pair) => {
       const at = pair.indexOf('=')
-      if (at < 1)
-        throw errors.inputInvalid(`"${pair}" is not name=value`, {
-          object: pair,
+      // A URL without a name may have a password, also before the first = of its query.
+      const isUrl = /^\w+:\/\//.test(pair)
+      if (at < 1 || isUrl)
+        throw errors.inputInvalid(`${isUrl ? `The URL after ${option}` : `"${pair}"`} is not name=value`, {
+          object: isUrl ? option : pair,
           next: `write it like ${option} ${example}`,
         })
       return [pair.slice(0, at), pair.slice(at + 1)]

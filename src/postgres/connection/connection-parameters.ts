@@ -127,15 +127,22 @@ const PARAMETERS: Record<string, Parameter> = {
  * @param variable - The environment variable that is the origin of the parameter, for the message.
  */
 export function validateParameters(params: ConnectionParams, variable?: string): void {
-  for (const [keyword, value] of Object.entries(params)) {
-    const unknown = { refusal: 'correct the name: see "Connection parameters" in docs/sources.md' }
-    const { values, refusal }: Parameter = (Object.hasOwn(PARAMETERS, keyword) && PARAMETERS[keyword]) || unknown
+  for (const [index, [keyword, value]] of Object.entries(params).entries()) {
+    if (!Object.hasOwn(PARAMETERS, keyword)) throw unknownParameterError(Object.keys(params)[index - 1])
+    const { values, refusal } = PARAMETERS[keyword] as Parameter
     const name = `the connection parameter "${keyword}"${variable ? ` from the environment variable ${variable}` : ''}`
     if (refusal) throw invalidConnectionError(`${name} is not supported`, refusal)
     if (values && value !== '' && !values[0].test(value))
       throw invalidConnectionError(`the value of ${name} is not supported`, `set ${keyword} to ${values[1]}`)
   }
 }
+
+/** Names only the known keyword before an unknown one, which may be the rest of a password that lacks its quotes. */
+const unknownParameterError = (previous: string | undefined): HoldfastError =>
+  invalidConnectionError(
+    `the ${previous ? `connection parameter after "${previous}"` : 'first connection parameter'} is not supported`,
+    'correct the name: see "Connection parameters" in docs/sources.md. If it is a part of a value, quote or escape that value',
+  )
 
 /** The address of one server. A missing parameter has its default. */
 export type ServerAddress = { host?: string; hostaddr?: string; port?: string }

@@ -3,6 +3,7 @@
  * the loaded configuration never contains resolved secrets.
  */
 import { readFile } from 'node:fs/promises'
+import { KEYWORD_VALUE } from '../../core/conninfo-patterns.ts'
 import { errors, type HoldfastError } from '../../core/errors.ts'
 import { hideRotatingSecret, hideSecret } from '../logging/redaction.ts'
 import { readSecretCommand } from './secret-commands.ts'
@@ -25,18 +26,15 @@ export async function resolveSecret(ref: string, { notBefore }: { notBefore?: nu
   let end = 0
   for (const found of ref.matchAll(REFERENCE)) {
     const [command] = listCommandReferences(found[0])
+    const before = ref.slice(0, found.index)
+    const after = ref.slice(found.index + found[0].length)
     const value = command
-      ? escapeValue(await readSecretCommand(command, notBefore), ref.slice(0, found.index))
-      : await resolveReference(found[0], found[1] ?? '')
+      ? escapeValue(await readSecretCommand(command, notBefore), before)
+      : escapePassword(await resolveReference(found[0], found[1] ?? ''), before, after)
     parts.push(ref.slice(end, found.index), value)
     end = found.index + found[0].length
   }
-  if (ref.slice(end).includes('$' + '{'))
-    throw secretMissingError(
-      ref.slice(ref.lastIndexOf('$')),
-      'the closing brace is missing',
-      'close the reference with }',
-    )
+  if (ref.slice(end).includes('$' + '{')) throw unclosedReferenceError(ref.slice(end))
   const value = parts.join('') + ref.slice(end)
   if (hasCommandReference(ref)) hideRotatingSecret(ref, value, 1)
   else hideSecret(value)
@@ -72,6 +70,25 @@ function escapeValue(value: string, before: string): string {
   return /(^|\s)\w+\s*=\s*'?$/.test(text) ? value.replace(/[\s'\\]/g, '\\$&') : value
 }
 
+const QUOTED_CONTENT = /^(?:[^'\\]|\\.)*$/s
+const WHOLE_KEYWORD_VALUE = new RegExp(`^${KEYWORD_VALUE}$`)
+const URL_PASSWORD = /^(?:[^/@%]|%[\da-f]{2})*$/i
+
+/**
+ * Escapes the text of a file or a variable that stands for a password, if it is not valid between `before` and `after`.
+ * Its end would otherwise be read as another parameter, and appear in messages. Valid text counts as escaped already,
+ * like the files that `init` writes.
+ */
+function escapePassword(value: string, before: string, after: string): string {
+  const text = before.replace(REFERENCE, 'x')
+  const isValid = () => {
+    if (/^\w+:\/\/[^/@]*:$/.test(text) && after.startsWith('@')) return URL_PASSWORD.test(value)
+    if (/(^|\s)password\s*=\s*'$/.test(text)) return QUOTED_CONTENT.test(value)
+    return !/(^|\s)password\s*=\s*$/.test(text) || WHOLE_KEYWORD_VALUE.test(value)
+  }
+  return isValid() ? value : escapeValue(value, before)
+}
+
 /**
  * Returns true if the value is plain text without a secret reference. Every reader of the configuration can see such a
  * value.
@@ -89,12 +106,15 @@ export const mapFileReferences = (ref: string, change: (path: string) => string)
 
 async function resolveReference(reference: string, inner: string): Promise<string> {
   const [, kind, name] = REFERENCE_PARTS.exec(inner) ?? []
+  // The text may be a part of a literal password.
   if (!kind || !name)
     throw secretMissingError(
-      reference,
+      '$' + '{…}',
       'it is not a reference to a secret',
-      `write ${example('env')} or ${example('file')}`,
+      `write ${example('env')} or ${example('file')}. Put a password that contains these characters into a file`,
     )
+  // A later reference has supplied the closing brace, and the text in between may have a password.
+  if (name.includes('$' + '{')) throw unclosedReferenceError(reference)
   const value = kind === 'env' ? process.env[name] : await readSecretFile(reference, name)
   if (value === undefined)
     throw secretMissingError(
@@ -116,6 +136,12 @@ async function readSecretFile(reference: string, path: string): Promise<string> 
     const reason = code === 'ENOENT' ? 'there is no such file' : `the file cannot be read (${code})`
     throw secretMissingError(reference, reason, `make ${path} readable for the user that the worker runs as`)
   }
+}
+
+/** Quotes only the name in the first reference of `text`, because the rest may have a literal password. */
+function unclosedReferenceError(text: string): HoldfastError {
+  const start = /\$\{(?:(?:env|command):[\w-]*|file:[\w./-]*)?/.exec(text)?.[0] ?? ''
+  return secretMissingError(start, 'the closing brace is missing', 'close the reference with }')
 }
 
 function secretMissingError(reference: string, reason: string, next: string): HoldfastError {

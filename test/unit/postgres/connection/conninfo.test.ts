@@ -33,13 +33,16 @@ it.each([
   ['sslpassword=hunter2', 'unencrypted key'],
   ['oauth_client_secret=hunter2', 'log in with a password'],
   ['requirepeer=postgres', 'remove it'],
+  ["password='a' hunter='b'", 'quote or escape'],
+  ['hunter=', 'correct the name'],
+  ['postgres://ana:a@b?hunter2=c@db', 'quote or escape'],
   ['constructor=hunter2', 'correct the name'],
   ['sslrootcert=system sslmode=require', 'sslmode=verify-full'],
   ['sslnegotiation=direct', 'sslmode=require'],
 ])('refuses %s without quoting a value', (connection, advice) => {
   const error = {
     code: 'CONFIG_INVALID',
-    message: expect.not.stringContaining('hunter2'),
+    message: expect.not.stringContaining('hunter'),
     next: expect.stringContaining(advice),
   }
   expect(() => pgEnvironment(connection)).toThrow(expect.objectContaining(error))

@@ -3,6 +3,7 @@ import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { isLiteralSecret, resolveSecret } from '../../../../src/util/settings/secrets.ts'
+import { parseConnection } from '../../../../src/postgres/connection/conninfo.ts'
 import { redact } from '../../../../src/util/logging/redaction.ts'
 
 const env = (name: string): string => `$\{env:${name}}`
@@ -41,8 +42,6 @@ describe('a secret', () => {
   it.each([
     ['an unset variable', env('HOLDFAST_NOT_SET'), 'no such environment variable'],
     ['a file that is not there', file('/nowhere/secret'), 'no such file'],
-    ['another kind of reference', '$' + '{vault:a}', 'not a reference'],
-    ['an unknown form', '$' + '{NAME}', 'not a reference'],
     ['a reference without its end', '$' + '{env:NAME', 'closing brace'],
   ])('that cannot be resolved is reported by its reference: %s', async (_, ref, why) => {
     await expect(resolveSecret(ref)).rejects.toMatchObject({
@@ -50,6 +49,38 @@ describe('a secret', () => {
       object: ref,
       message: expect.stringContaining(why),
     })
+  })
+
+  it.each([
+    ['password=a${hunter2}', 'not a reference'],
+    ['password=a${vault:hunter2}', 'not a reference'],
+    ['password=a${hunter2', 'closing brace'],
+    ['user=${env:NAME password=hunter2', 'closing brace'],
+    ['user=${env:NAME password=hunter2 host=${env:HOST}', 'closing brace'],
+  ])('with a malformed reference is refused without its literal password: %s', async (ref, why) => {
+    const failure = await resolveSecret(ref).catch((error: Error) => error)
+    expect(failure).toMatchObject({ code: 'SECRET_MISSING', message: expect.stringContaining(why) })
+    expect(JSON.stringify([failure, String(failure)])).not.toContain('hunter2')
+  })
+
+  it.each(["a' hunter='b", "it's hunter=b", 'a@hunter2/b', '12/hunter2', "50% a\\' b'"])(
+    'that is the password %s stays one value of its connection',
+    async (password) => {
+      writeFileSync(join(dir, 'password'), password)
+      const ref = file(join(dir, 'password'))
+      const forms = [`password=${ref} host=db`, `password='${ref}' host=db`, `postgres://:${ref}@db`]
+      for (const form of forms) expect(parseConnection(await resolveSecret(form))).toEqual({ host: 'db', password })
+    },
+  )
+
+  it.each([
+    ["password='REF'", "it\\'s a\\\\b", "it's a\\b"],
+    ['password=REF', "'a b'", 'a b'],
+    ['postgres://:REF@', 'a%2Fb', 'a/b'],
+  ])('that is escaped already is not escaped again: %s', async (form, written, password) => {
+    writeFileSync(join(dir, 'password'), written)
+    const connection = await resolveSecret(form.replace('REF', file(join(dir, 'password'))))
+    expect(parseConnection(connection)).toEqual({ password })
   })
 
   it('that is empty or unreadable causes SECRET_MISSING, and the error contains no other secret', async () => {
