@@ -3,7 +3,7 @@ import type { ServerDestination } from '../contract/instances.ts'
 import { errors } from '../core/errors.ts'
 import { selectServer } from '../postgres/connection/client.ts'
 import { resolveConnection } from '../postgres/connection/configured-connection.ts'
-import { parseConnection } from '../postgres/connection/conninfo.ts'
+import { parseConnection, withDatabase } from '../postgres/connection/conninfo.ts'
 import { isSameServer } from '../postgres/privileges/login-rights.ts'
 import { getConfigEntry } from './lookup.ts'
 import { type Config, isDump } from './schema.ts'
@@ -26,11 +26,22 @@ export interface ResolvedServer {
 }
 
 /**
+ * Returns the connection string for the primary of a server that receives restores. Without `dbname`, it names the
+ * database `postgres`, as `createdb` does. libpq's default, a database named after the user, rarely exists.
+ *
+ * @throws SOURCE_UNREACHABLE if the connection has several hosts, and none is a primary.
+ */
+export function selectDestinationServer(connection: string): Promise<string> {
+  const named = parseConnection(connection)['dbname'] ? connection : withDatabase(connection, 'postgres')
+  return selectServer(named, { role: 'primary' })
+}
+
+/**
  * Returns the connection string for the primary of an entry of `servers`. Throws NOT_FOUND, SECRET_MISSING or
  * SOURCE_UNREACHABLE.
  */
 export const resolveServerConnection = async (config: Config, server: string): Promise<string> =>
-  selectServer(await resolveConnection(getConfigEntry('server', config.servers, server)), { role: 'primary' })
+  selectDestinationServer(await resolveConnection(getConfigEntry('server', config.servers, server)))
 
 /**
  * Finds out whether the database `into` on an entry of `servers` is the source's own. Changes nothing.

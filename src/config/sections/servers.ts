@@ -5,7 +5,9 @@ import { address, file, name, taskHost } from '../../util/settings/values.ts'
 
 /** An entry of `servers`. */
 export const serverSchema = z.strictObject({
-  connection: address.describe('connection string (libpq) of a role with CREATEDB, to any database of the server'),
+  connection: address.describe(
+    'connection string (libpq) of a role with CREATEDB, to any database; by default postgres',
+  ),
   ssh: bastionSchema,
   host: taskHost
     .optional()

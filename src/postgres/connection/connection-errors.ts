@@ -18,7 +18,8 @@ interface Rule extends ConnectionAdvice {
 }
 
 /** @see https://www.postgresql.org/docs/current/errcodes-appendix.html */
-function listRules({ user = '', dbname = user }: ConnectionParams): Rule[] {
+function listRules(params: ConnectionParams): Rule[] {
+  const { user = '', dbname = user } = params
   const role = quoteIdentifier(user)
   const database = quoteIdentifier(dbname)
   const permanent = (pattern: RegExp, next: string, reason?: string): Rule => ({
@@ -43,7 +44,9 @@ function listRules({ user = '', dbname = user }: ConnectionParams): Rule[] {
     permanent(/^28/, `correct the user in the connection, or run as a superuser: create role ${role} login`),
     permanent(
       /^3D000 /,
-      'correct the database name. If the database was dropped: holdfast restore <source> --in-place',
+      params['dbname']
+        ? "correct the database name in the connection. Only if it is the source's own database, and was dropped: holdfast restore <source> --in-place"
+        : 'add dbname to the connection. Without it, PostgreSQL looks for a database with the name of the user',
     ),
     permanent(
       /^08P01 no such database/,

@@ -3,6 +3,7 @@ import { mkdir, readdir } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { type Config, type SourceConfig, isDump, isFolder } from '../../config/schema.ts'
+import { selectDestinationServer } from '../../config/server-destination.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { resolveArgumentSecret } from '../../util/settings/secrets.ts'
 import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
@@ -13,13 +14,7 @@ import { hasTable } from '../../postgres/restore/require-complete.ts'
 import { describeMissingPasswords, formatMissingPassword } from '../../postgres/load/roles-and-database.ts'
 import { identifyDatabase } from '../../postgres/restore/restore-target.ts'
 import { loadDriver } from '../../drivers/registry.ts'
-import {
-  formatConnection,
-  parseConnection,
-  queryValue,
-  selectServer,
-  withDatabase,
-} from '../../postgres/connection/client.ts'
+import { queryValue, withDatabase } from '../../postgres/connection/client.ts'
 import { formatAddress, readLoginRights } from '../../postgres/privileges/login-rights.ts'
 import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
 import type { ReplayPlan } from '../../contract/wal-recovery.ts'
@@ -189,8 +184,7 @@ async function restoreFolder(
  * @throws SOURCE_UNREACHABLE if the login fails.
  */
 export async function connectToTarget(target = ''): Promise<string> {
-  const given = formatConnection({ dbname: 'postgres', ...parseConnection(await resolveArgumentSecret(target)) })
-  const connection = await selectServer(given, { role: 'primary' })
+  const connection = await selectDestinationServer(await resolveArgumentSecret(target))
   await queryValue(connection, 'select')
   return connection
 }

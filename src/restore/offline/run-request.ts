@@ -5,7 +5,11 @@
 import { resolve } from 'node:path'
 import { getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
-import { resolveServerConnection, resolveServerDestination } from '../../config/server-destination.ts'
+import {
+  resolveServerConnection,
+  resolveServerDestination,
+  selectDestinationServer,
+} from '../../config/server-destination.ts'
 import { isDump } from '../../config/sections/sources.ts'
 import type { PitrTarget } from '../../contract/inputs.ts'
 import { getTraits } from '../../drivers/registry.ts'
@@ -15,7 +19,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { SqlFormat } from '../../core/points/sql-formats.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { toOtherDatabase } from '../../postgres/restore/restore-target.ts'
-import { queryValue, selectServer } from '../../postgres/connection/client.ts'
+import { queryValue } from '../../postgres/connection/client.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
 import { readKeyFile } from '../../repository/key-files.ts'
@@ -206,7 +210,7 @@ async function resolveDatabase(
 
   // A connection string always gets a copy.
   if (isConnectionString(server)) {
-    const connection = await selectServer(await resolveArgumentSecret(server), { role: 'primary' })
+    const connection = await selectDestinationServer(await resolveArgumentSecret(server))
     return { ...shared, connection, server: { name: formatAddress(connection), database: into, isSource: false } }
   }
 
