@@ -19,7 +19,7 @@ import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { createMarkedDir, removeMarkedDir } from '../../src/driver-kit/scratch-dir.ts'
 import { readHistory } from '../../src/monitoring/status/read-history.ts'
 import { findUnknownTable, listStoredPoints, unknownTableError } from '../../src/repository/catalog/unknown-tables.ts'
-import { chooseDefaultRoute } from '../../src/restore/history/choose-route.ts'
+import { chooseDefaultRoute, warnIfOtherCluster } from '../../src/restore/history/choose-route.ts'
 import { type CommitStates, captureStates } from '../../src/restore/undo/capture-states.ts'
 import { describeChoice, describeFallback } from '../../src/restore/undo/describe-choice.ts'
 import { estimateLostRows } from '../../src/restore/undo/propose-candidates.ts'
@@ -71,6 +71,10 @@ export function createUndoActivities(services: Services) {
       const moment = { source, repository, host: context.host, time: new Date().toISOString() }
       const { history } = await readCurrentHistory(services, { ...moment, switchWal: live.state !== 'unreachable' })
       if (undo === undefined && chooseDefaultRoute(history, live).kind !== 'dump') return { notes: [] }
+      if (undo === undefined && history.mismatch) {
+        const warning = `The WAL of ${history.walSource} was not searched, because ${source} is on another cluster`
+        return { notes: [], warnings: toWarnings('wal-missing', warning) }
+      }
 
       return withScratchJob(services, context, request, 'f', async (job) => {
         const found = await searchWal(job, history, request)
@@ -80,7 +84,7 @@ export function createUndoActivities(services: Services) {
         const warnings = toWarnings('wal-missing', isBehind && undo === undefined ? warning : undefined)
         const outcome = await tryCandidates(services, context, request, found)
         if (!outcome.report) await requireKnownTables(services, context, request, found)
-        return { ...outcome, warnings }
+        return { ...outcome, warnings: [...warnIfOtherCluster(history, found.window, moment.time), ...warnings] }
       })
     }),
 

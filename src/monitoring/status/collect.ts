@@ -31,6 +31,7 @@ import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { describeWarmStandby } from './warm-standbys.ts'
 import { findMissingPrograms } from './missing-programs.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
+import { findLiveMismatches } from './live-clusters.ts'
 import { addHistories } from './source-history.ts'
 import type { HistoryInput } from '../../restore/history/recovery-history.ts'
 import { createDamageFinder } from './repository-damage.ts'
@@ -65,6 +66,7 @@ export function createOverviewCollector(
     // Starts now, so that the waits for a silent repository and for a silent Temporal server overlap.
     const idFailures = checkRepositoryIds({ config, services, client })
     const unlistedDatabases = client && findUnlisted()
+    const mismatches = client && findLiveMismatches(config)
     // Temporal is read first, so that the listing includes the changes of every run that the overview shows as ended.
     const [{ next, firstDrillStarts, standbyRuns, workerPrograms, ...temporalState }, certificates] = await Promise.all(
       [inspectTemporal(now), readCertificateExpiries(config)],
@@ -135,7 +137,7 @@ export function createOverviewCollector(
         }
       },
     )
-    const sources = await addHistories(config, separate, inputs, now)
+    const sources = await addHistories(config, separate, { inputs, now, mismatches: await mismatches })
     return assessHealth({
       at: new Date(now).toISOString(),
       sources: sources.filter(({ dropped, points, isUnknown }) => !dropped?.isAccepted || points > 0 || isUnknown),

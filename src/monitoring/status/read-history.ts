@@ -10,6 +10,7 @@ import { getTraits } from '../../drivers/registry.ts'
 import { buildHistory, type HistoryInput, type RecoveryHistory } from '../../restore/history/recovery-history.ts'
 import { listPointsWithForks } from './archived-timelines.ts'
 import { readRestoreSeconds } from './list-points.ts'
+import { findLiveMismatches } from './live-clusters.ts'
 import { type CollectorOptions, combineInspections, createWalInspector } from './recovery-windows.ts'
 
 /** Returns what a server source has found out about the drop of a source's database. */
@@ -56,7 +57,7 @@ export async function readHistory(
     const name = repository ?? getSourceConfig(config, source).repository
     return withRepositoryTimeout((await services.catalog(name)).findTakeover(), name)
   }
-  const [own, server, inspections, takeover] = await Promise.all([
+  const [own, server, inspections, takeover, mismatch] = await Promise.all([
     readPoints(source),
     walSource === undefined
       ? undefined
@@ -66,10 +67,18 @@ export async function readHistory(
         }),
     inspectWal(walSource ?? source, request),
     walSource === undefined ? undefined : readTakeover().catch(() => undefined),
+    findLiveMismatches(config, [source]).then((mismatches) => mismatches.get(source)),
   ])
   const { wal, problem } = combineInspections(inspections)
   const found = serverProblem === undefined ? { wal, problem: wal ? undefined : problem } : { problem: serverProblem }
-  return buildHistory({ ...own, ...found, server, dropped: findDrop(config, source), takeoverAt: takeover?.createdAt })
+  return buildHistory({
+    ...own,
+    ...found,
+    server,
+    mismatch,
+    dropped: findDrop(config, source),
+    takeoverAt: takeover?.createdAt,
+  })
 }
 
 /**

@@ -63,6 +63,7 @@ export const REASONS = {
   baseBackupBlocked: { health: 'degraded', kind: 'run', topic: 'server' },
   slotIdle: { health: 'degraded', kind: 'run', topic: 'slots' },
   clusterWithoutBackup: { health: 'stale', kind: 'stale', topic: 'source' },
+  walSourceMismatch: { health: 'failing', kind: 'wal', topic: 'link' },
   walGap: { health: 'degraded', kind: 'wal', topic: 'log' },
   primaryMissing: { health: 'degraded', kind: 'failing', topic: 'replica' },
   replicaMissing: { health: 'degraded', kind: 'run', topic: 'replica' },

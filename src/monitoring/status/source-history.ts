@@ -8,6 +8,7 @@ import { getTraits } from '../../drivers/registry.ts'
 import { findClusterChange } from '../../restore/history/choose-route.ts'
 import {
   buildHistory,
+  type ClusterMismatch,
   estimateWalLoss,
   findLastWindow,
   type HistoryInput,
@@ -17,30 +18,35 @@ import {
 import type { SourceStatus } from './recovery-objectives.ts'
 import { findDrop } from './read-history.ts'
 
+interface HistoryObservations {
+  /** The recovery points and the WAL of every source, by name. */
+  inputs: ReadonlyMap<string, HistoryInput>
+  /** The current time in epoch milliseconds. */
+  now: number
+  /** The result of `findLiveMismatches`, if the servers were asked. */
+  mismatches?: ReadonlyMap<string, ClusterMismatch>
+}
+
 /**
  * Returns the status of each source with its history. A database gets the loss and the restore time of its server's
  * WAL, if that would lose less than its dumps.
- *
- * @param inputs - The recovery points and the WAL of every source, by name.
- * @param now - The current time in epoch milliseconds.
  */
 export const addHistories = <Facts extends SourceStatus>(
   config: Config,
   all: readonly Facts[],
-  inputs: ReadonlyMap<string, HistoryInput>,
-  now: number,
-) => Promise.all(all.map((facts) => addHistory(config, facts, { all, inputs, now })))
+  observed: HistoryObservations,
+) => Promise.all(all.map((facts) => addHistory(config, facts, { all, ...observed })))
 
 async function addHistory<Facts extends SourceStatus>(
   config: Config,
   facts: Facts,
-  { all, inputs, now }: { all: readonly SourceStatus[]; inputs: ReadonlyMap<string, HistoryInput>; now: number },
+  { all, inputs, now, mismatches }: HistoryObservations & { all: readonly SourceStatus[] },
 ): Promise<Facts & { history?: HistorySummary; walSourceAdvice?: string }> {
   const { source, lossSeconds, defaultLossSeconds } = facts
   const own = inputs.get(source) as HistoryInput
   const server = inputs.get(getTraits(getSourceConfig(config, source)).walSource ?? '')
   const linked = server && { server, wal: server.wal, problem: server.problem, dropped: findDrop(config, source) }
-  const history = buildHistory({ ...own, ...linked })
+  const history = buildHistory({ ...own, ...linked, mismatch: mismatches?.get(source) })
   const proposed = await proposeWalSource(config, source)
   const described = {
     ...facts,
@@ -68,7 +74,7 @@ async function addHistory<Facts extends SourceStatus>(
 }
 
 /** The history of a source, as the status shows it. */
-export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'replayed' | 'problem'> {
+export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'replayed' | 'problem' | 'mismatch'> {
   windows: (Pick<HistoryWindow, 'systemId' | 'timeline' | 'endReason'> & { from: string; to: string })[]
   /** Set if the database exists in a new cluster. `earlierEnd` is the last moment of the earlier one. */
   newCluster?: { systemId: string; earlierEnd: string }
@@ -76,11 +82,11 @@ export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'rep
 
 /** Returns the summary of a history, or undefined for a source that has no WAL. */
 function summarizeHistory(history: RecoveryHistory): HistorySummary | undefined {
-  const { walSource, replayed, problem, windows } = history
+  const { walSource, replayed, problem, mismatch, windows } = history
   if (walSource === undefined && windows.length === 0) return undefined
   const change = findClusterChange(history)
   return {
-    ...{ walSource, replayed, problem },
+    ...{ walSource, replayed, problem, mismatch },
     windows: listCurrentWindows(windows).map((window) => {
       const { systemId, timeline, endReason, to } = window
       return { systemId, timeline, from: getWindowStart(window), to: to.time, endReason }
@@ -109,6 +115,7 @@ const END_LABELS: Record<HistoryWindow['endReason'], string> = {
   damage: ' (then damaged WAL)',
   replaced: ' (then another timeline)',
   drop: ' (when it was last seen, before it was dropped or replaced)',
+  moved: ' (then the database is on another cluster)',
 }
 const MAX_WINDOWS_SHOWN = 3
 

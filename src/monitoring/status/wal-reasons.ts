@@ -26,6 +26,14 @@ export function* walReasons(facts: SourceFacts) {
     const text = `The newest WAL is from a new cluster, ${window.clusterWithoutBackup}, which has no backup`
     yield { code: 'clusterWithoutBackup', text, command: fullBackup } as const
   }
+  const { walSource, mismatch } = facts.history ?? {}
+  if (mismatch)
+    yield {
+      code: 'walSourceMismatch',
+      text: `Its walSource ${walSource} is on another cluster, so only its dumps protect it`,
+      detail: `the database is in the cluster ${mismatch.systemId}, and the WAL is from ${mismatch.walSystemId}. Correct the connection of ${walSource}, or walSource`,
+      command: 'holdfast doctor --only sources',
+    } as const
   if (detail !== undefined)
     yield {
       code: 'walUnreadable',

@@ -7,6 +7,7 @@ import { listRepairs } from '../../core/points/repairs.ts'
 import { choosePointAt, findNewestPoint } from '../../core/points/selection-rules.ts'
 import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
 import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { findLastWindow, type HistoryWindow, isOfCluster, type RecoveryHistory } from './recovery-history.ts'
 
 /** The way to a moment. It has a `window` if WAL is replayed. */
@@ -32,6 +33,7 @@ const END_REASONS: Record<HistoryWindow['endReason'], (end: string) => string> =
   damage: (end) => `it is damaged after ${end}`,
   replaced: (end) => `it ends at ${end}, on a timeline that another one has replaced`,
   drop: (end) => `the database was dropped, renamed or replaced after ${end}`,
+  moved: (end) => `after ${end}, the dumps show that the database is on another cluster`,
 }
 
 const NO_WINDOW = 'no base backup of this database has its WAL'
@@ -75,6 +77,27 @@ export function chooseRoute(history: RecoveryHistory, time: string, timeline?: n
   const hasWal = history.walSource !== undefined || windows.length > 0
   const shortfall = history.problem ?? (hasWal && !isExpected ? reason : undefined)
   return { point, ...reach(pointTime), isVerified: point.verified, seconds: history.pointSeconds, shortfall }
+}
+
+/**
+ * Returns a warning if the WAL of `window` at `time` (ISO 8601) may be that of a server which the database had left.
+ * Only a later dump of that cluster proves that it was still there.
+ */
+export function warnIfOtherCluster(
+  history: RecoveryHistory,
+  window: HistoryWindow | undefined,
+  time: string,
+): Warning[] {
+  const { source, walSource, points, mismatch } = history
+  const isOtherCluster = window
+    ? window.endReason === 'moved' || (mismatch?.isLive && window.systemId !== mismatch.systemId)
+    : mismatch !== undefined
+  const systemId = window?.systemId ?? mismatch?.walSystemId
+  const isProven = points.some(
+    (point) => point.position?.systemId === systemId && Date.parse(getDataTime(point)) >= Date.parse(time),
+  )
+  const message = `This data comes from the cluster ${systemId}, whose WAL ${walSource} has, but ${source} is on another cluster. If it was not in ${systemId} at ${time}, this is the wrong server's data: restore a dump by its ID instead. To check walSource: holdfast doctor --only sources`
+  return toWarnings('point-choice', isOtherCluster && !isProven ? message : undefined)
 }
 
 function findPointBefore(points: readonly PointSummary[], at: number): PointSummary | undefined {
@@ -143,11 +166,12 @@ export function chooseDefaultRoute(history: RecoveryHistory, live: LiveDatabase)
   const isSameCluster = (live.systemId ?? last?.systemId) === last?.systemId
   const isDropped = live.state === 'missing' ? isSameCluster : live.state !== 'exists' && last?.endReason === 'drop'
   if (isDropped || live.state === 'missing' || live.state === 'unreachable') {
-    if (last) return { kind: 'wal', cause: isDropped ? 'dropped' : 'server-lost' }
-    return { kind: 'fallback', warning: `The WAL of ${history.walSource} is not used: ${history.problem ?? NO_WINDOW}` }
+    if (last && last.endReason !== 'moved') return { kind: 'wal', cause: isDropped ? 'dropped' : 'server-lost' }
+    const reason = last ? describeWindowEnd(last) : (history.problem ?? NO_WINDOW)
+    return { kind: 'fallback', warning: `The WAL of ${history.walSource} is not used: ${reason}` }
   }
 
   const dump = findNewestPoint(history.points)
-  const isNewer = dump && last && getWindowEnd(last) > Date.parse(getDataTime(dump))
+  const isNewer = dump && last && !history.mismatch && getWindowEnd(last) > Date.parse(getDataTime(dump))
   return { kind: 'dump', newerWal: isNewer ? { dumpTime: getDataTime(dump), lastCommit: last.to.time } : undefined }
 }

@@ -19,12 +19,21 @@ export interface HistoryWindow extends RecoveryWindow {
    * - `damage`: the following WAL has failed a replay.
    * - `replaced`: a failover or a restore has started another timeline.
    * - `drop`: the database was dropped, renamed or replaced after `to.time`, when it was last seen.
+   * - `moved`: a dump shows the database on another cluster, although the WAL of this one goes on.
    */
-  endReason: 'last-commit' | 'gap' | 'damage' | 'replaced' | 'drop'
+  endReason: 'last-commit' | 'gap' | 'damage' | 'replaced' | 'drop' | 'moved'
   /** With `drop`: a time at which the database was already gone. */
   droppedBy?: string
   /** The OID that the database had, if a backup has recorded it. */
   oid?: number
+}
+
+/** A database that is not in the cluster whose WAL its `walSource` stores. Both fields are system identifiers. */
+export interface ClusterMismatch {
+  systemId: string
+  walSystemId: string
+  /** True if both servers have just said so. Otherwise the newest dump shows it. */
+  isLive?: boolean
 }
 
 /** The recoverable moments of a source. */
@@ -42,6 +51,7 @@ export interface RecoveryHistory {
   replayed: { from: string; to: string }[]
   /** The reason why the WAL cannot be read. */
   problem?: string
+  mismatch?: ClusterMismatch
   /** The time (ISO 8601) of the last takeover of the control plane, as after `recover`, if it was looked up. */
   takeoverAt?: string
   /** How long the test restore of a recovery point took. `walSeconds` estimates a recovery from the WAL. */
@@ -51,7 +61,7 @@ export interface RecoveryHistory {
 
 /** The known facts about a source and its WAL. */
 export interface HistoryInput
-  extends Pick<RecoveryHistory, 'source' | 'points' | 'problem' | 'pointSeconds' | 'takeoverAt'> {
+  extends Pick<RecoveryHistory, 'source' | 'points' | 'problem' | 'pointSeconds' | 'takeoverAt' | 'mismatch'> {
   wal?: ObservedWindows
   /** The source that has the WAL, if it is another one. `pointSeconds` is the time of its last test restore. */
   server?: { source: string; points: readonly PointSummary[]; pointSeconds?: number }
@@ -66,17 +76,22 @@ export const isOfCluster = ({ position }: PointSummary, systemId: string | undef
   !position || !systemId || position.systemId === systemId
 
 /**
- * Returns the moments to which a source can be recovered. A gap, proven damage, and the time before a database existed
- * or after it was dropped are outside its windows.
+ * Returns the moments to which a source can be recovered. A gap, proven damage, and the time before a database existed,
+ * after it was dropped, or while it was on another cluster are outside its windows.
  */
 export function buildHistory(input: HistoryInput): RecoveryHistory {
   const { source, points, wal, server, problem, pointSeconds, takeoverAt } = input
   const bases = server?.points ?? points
   const ofServer = wal ? listServerWindows(wal).flatMap((window) => omitDamage(window, bases)) : []
-  const windows = server ? ofServer.flatMap((window) => limitToDatabase(window, input)) : ofServer
+  const windows = server
+    ? ofServer
+        .flatMap((window) => limitToDatabase(window, input))
+        .flatMap((window) => omitOtherClusters(window, points))
+    : ofServer
   return {
     ...{ source, points, walSource: server?.source, bases, problem, pointSeconds, takeoverAt },
     windows: windows.sort((a, b) => getWindowEnd(a) - getWindowEnd(b) || a.timeline - b.timeline),
+    mismatch: input.mismatch ?? findStoredMismatch(input),
     replayed: listReplayedPeriods(bases),
     walSeconds: estimateWalSeconds(input),
   }
@@ -126,6 +141,41 @@ function omitDamage(window: HistoryWindow, bases: readonly PointSummary[]): Hist
     ])
   }
   return parts
+}
+
+const getDumpTime = (dump: PointSummary): number => Date.parse(getDataTime(dump))
+
+/** Returns the backups that have recorded their cluster, the oldest first. */
+const listLocatedPoints = (points: readonly PointSummary[]): PointSummary[] =>
+  points.filter(({ position }) => position).sort((a, b) => getDumpTime(a) - getDumpTime(b))
+
+/** Removes the time from each dump of another cluster up to the next dump of the window's own. */
+function omitOtherClusters(window: HistoryWindow, points: readonly PointSummary[]): HistoryWindow[] {
+  const parts: HistoryWindow[] = []
+  const start = Date.parse(window.from.time)
+  let from: number | undefined = start
+  for (const dump of listLocatedPoints(points).filter((point) => getDumpTime(point) >= start)) {
+    if (isOfCluster(dump, window.systemId)) from ??= getDumpTime(dump)
+    else if (from !== undefined) {
+      // The window ends before the dump, so that the dump is the closer route to every later moment.
+      parts.push(...clip(window, from, getDumpTime(dump) - 1, { endReason: 'moved' }))
+      from = undefined
+    }
+  }
+  return from === undefined ? parts : [...parts, ...clip(window, from, Number.POSITIVE_INFINITY)]
+}
+
+/** Compares the cluster of the newest dump with the cluster whose WAL is stored now. */
+function findStoredMismatch({ points, server, wal }: HistoryInput): ClusterMismatch | undefined {
+  const dump = listLocatedPoints(points).at(-1)
+  const bases = listLocatedPoints(server?.points ?? [])
+  const [systemId, walSystemId] = [dump, bases.at(-1)].map((point) => point?.position?.systemId)
+  if (!dump || !systemId || !walSystemId) return undefined
+
+  // When both move to a new cluster, as in an upgrade, its WAL precedes its first base backup and its first dump.
+  if ([walSystemId, wal?.streamed?.systemId, wal?.clusterWithoutBackup].includes(systemId)) return undefined
+  const isDumpLater = bases.some((base) => isOfCluster(base, walSystemId) && getDumpTime(base) < getDumpTime(dump))
+  return isDumpLater ? { systemId, walSystemId } : undefined
 }
 
 /** Returns the name of the database, as its newest dump has recorded it. */
@@ -214,11 +264,13 @@ function estimateWalSeconds({ points, pointSeconds, server }: HistoryInput): num
 
 /**
  * Returns the seconds of writes that a recovery from the WAL would lose if the server failed at `now` (epoch
- * milliseconds). Returns undefined without a window, or without a verified base backup of its cluster.
+ * milliseconds). Returns undefined without a window, without a verified base backup of its cluster, or if the database
+ * is on another cluster.
  */
-export function estimateWalLoss({ windows, bases }: RecoveryHistory, now: number): number | undefined {
+export function estimateWalLoss({ windows, bases, mismatch }: RecoveryHistory, now: number): number | undefined {
   const last = findLastWindow(windows)
-  if (!last || !findNewestVerified(bases.filter((base) => isOfCluster(base, last.systemId)))) return undefined
+  if (!last || mismatch || !findNewestVerified(bases.filter((base) => isOfCluster(base, last.systemId))))
+    return undefined
   return Math.max(0, now - Date.parse(last.completeAt)) / 1000
 }
 

@@ -13,7 +13,7 @@ import type { CollectorOptions } from '../../monitoring/status/recovery-windows.
 import { type Client, queryRow, withClient } from '../../postgres/connection/client.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { chooseRecoveryPoint, listChoiceWarnings, type PointCriteria, type ResolvedPoint } from '../choose-point.ts'
-import { chooseRoute, describeWindowEnd, type LiveDatabase } from '../history/choose-route.ts'
+import { chooseRoute, describeWindowEnd, type LiveDatabase, warnIfOtherCluster } from '../history/choose-route.ts'
 import { findDatabaseName, type HistoryWindow, isOfCluster, type RecoveryHistory } from '../history/recovery-history.ts'
 import { openSourceRepositories, type RepositoryScope } from '../source-repositories.ts'
 
@@ -67,7 +67,8 @@ async function planRoute(
   try {
     const { warnings, ...chosen } = await chooseBase(context, history, request, route?.window)
     const replay = { ...describeReplay(history, request, route?.window), ...chosen, dumpId: route?.point?.id }
-    return { replay, isVerified: route?.isVerified ?? false, warnings }
+    const doubts = warnIfOtherCluster(history, route?.window, time)
+    return { replay, isVerified: route?.isVerified ?? false, warnings: [...doubts, ...warnings] }
   } catch (error) {
     if (!(error instanceof HoldfastError) || hasErrorCode(error, 'TARGET_AMBIGUOUS', 'CANCELLED')) throw error
     return withoutWal(error.message)
@@ -87,7 +88,9 @@ function describeReplay(
   const completeAt = endsAtCommit || (isSwitched && endReason === 'last-commit') ? window.completeAt : undefined
 
   // The WAL after such an end exists, but must not be replayed.
-  const isCut = Date.parse(time) > getWindowEnd(window) && (endReason === 'damage' || window.replacedAt !== undefined)
+  const isCut =
+    Date.parse(time) > getWindowEnd(window) &&
+    (endReason === 'damage' || endReason === 'moved' || window.replacedAt !== undefined)
   return {
     ...{ ...database, time, completeAt },
     stopTime: isCut ? to.time : time,
@@ -113,7 +116,7 @@ async function chooseBase(
 
   // A later base backup lacks a dropped database, or lies beyond the damage.
   const chooseForEnd = ({ systemId, endReason, to, timeline }: HistoryWindow) => {
-    const isLimited = endReason === 'drop' || endReason === 'damage' || endReason === 'replaced'
+    const isLimited = endReason !== 'last-commit' && endReason !== 'gap'
     const usable = bases.filter(
       (base) =>
         isOfCluster(base, systemId) &&

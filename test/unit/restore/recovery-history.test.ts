@@ -2,7 +2,7 @@
 import { describe, expect, it } from 'vitest'
 import type { ObservedWindows } from '../../../src/contract/recovery-windows.ts'
 import type { PointSummary } from '../../../src/core/records/schemas.ts'
-import { chooseDefaultRoute, chooseRoute } from '../../../src/restore/history/choose-route.ts'
+import { chooseDefaultRoute, chooseRoute, warnIfOtherCluster } from '../../../src/restore/history/choose-route.ts'
 import { buildHistory, estimateWalLoss, type HistoryInput } from '../../../src/restore/history/recovery-history.ts'
 
 const at = (hour: number) => new Date(Date.UTC(2026, 0, 1, hour)).toISOString()
@@ -106,6 +106,41 @@ describe('the route to a moment', () => {
   it('follows the newest timeline, even if an old primary has written for longer', () => {
     const history = build({}, { windows: [window(1, 10), window(1, 9, 'old', 2)] })
     expect(chooseRoute(history, at(12))?.window).toMatchObject({ timeline: 2, endReason: 'last-commit' })
+  })
+})
+
+describe('a walSource on another cluster', () => {
+  const moved = [point(3), point(6, { systemId: 'new' })]
+  const countWarnings = (history: ReturnType<typeof build>, hour: number) =>
+    warnIfOtherCluster(history, chooseRoute(history, at(hour))?.window, at(hour)).length
+
+  it('gives no route after the first dump of the new cluster, and does not lower the possible loss', () => {
+    const history = build({ points: moved }, { streamed })
+    const route = chooseRoute(history, at(8))
+    expect([route?.window, route?.point?.id]).toEqual([undefined, 'hour-6'])
+    expect(route?.shortfall).toContain('another cluster')
+    expect(history.mismatch).toEqual({ systemId: 'new', walSystemId: 'old' })
+    expect(estimateWalLoss(history, Date.parse(at(12)))).toBeUndefined()
+    expect(chooseDefaultRoute({ ...history, takeoverAt: at(7) }, { state: 'unreachable' }).kind).toBe('fallback')
+  })
+
+  it('causes a warning for the moments after the last dump of its cluster', () => {
+    const live = build({ mismatch: { systemId: 'new', walSystemId: 'old', isLive: true } })
+    for (const history of [build({ points: moved }), live])
+      expect([2, 4].map((hour) => countWarnings(history, hour))).toEqual([0, 1])
+  })
+
+  it('gives a route again once the database is back', () => {
+    const history = build({ points: [...moved, point(8)] })
+    expect([7, 9].map((hour) => chooseRoute(history, at(hour))?.window?.systemId)).toEqual([undefined, 'old'])
+    expect(history.mismatch).toBeUndefined()
+  })
+
+  it('is not assumed while both move to a new cluster', () => {
+    const dumpFirst = build({ points: [point(3), point(12, { systemId: 'new' })] }, { clusterWithoutBackup: 'new' })
+    const baseFirst = build({ bases: [point(1), point(11, { systemId: 'new' })] })
+    for (const history of [dumpFirst, baseFirst])
+      expect([history.mismatch, countWarnings(history, 9)]).toEqual([undefined, 0])
   })
 })
 

@@ -150,6 +150,13 @@ const CASES: [HealthReason['code'] | 'none', State, Health, Health | undefined, 
   ['slotIdle', withServerProblem('slot'), 'degraded', 'degraded', 3],
   ['archiverFailing', source({ archiverFailure: 'archive_mode is off' }), 'failing', 'failing', 3],
   [
+    'walSourceMismatch',
+    source({ history: { walSource: 'pg', windows: [], replayed: [], mismatch: { systemId: '7', walSystemId: '8' } } }),
+    'failing',
+    'failing',
+    3,
+  ],
+  [
     'clusterWithoutBackup',
     source({ window: { windows: [], gaps: [], clusterWithoutBackup: '7' } }),
     'stale',
