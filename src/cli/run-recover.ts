@@ -69,7 +69,7 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   }
   const recovered = await unpackKit(kit, resolve(options.into ?? '.'))
   await locateRepositories(recovered, kit, locations, ask)
-  for (const note of await selectCredentials(recovered, kit)) output.note(note)
+  for (const note of await selectCredentials(recovered, kit, Object.keys(locations))) output.note(note)
   const prepared = await prepareDatabases(recovered, context.options.asOf)
   const config = viewConfigAsOf(prepared.config, context.options.asOf)
   const services = await context.wiring.openServices(config)

@@ -9,6 +9,7 @@ import { answer, holdfast, OWN_PROCESS } from '../support/cli.ts'
 
 const FORMER = { accessKeyId: 'former', secretAccessKey: 'former-secret' }
 const CURRENT = { accessKeyId: 'current', secretAccessKey: 'current-secret' }
+const UNCHECKED = /rights are unchecked.*holdfast doctor/
 
 let dir: string
 let s3: S3Server
@@ -23,9 +24,9 @@ async function writeSecrets(credentials: Record<string, string>): Promise<void> 
 }
 
 /** Recovers into a new folder. Returns the output, and the recovered configuration. */
-async function recover(env: Record<string, string> = {}) {
+async function recover(env: Record<string, string> = {}, ...options: string[]) {
   const into = at(`new-${++recoveries}`)
-  const args = ['recover', at('kit.age'), '--into', into, '--passphrase-file', at('passphrase')]
+  const args = ['recover', at('kit.age'), '--into', into, '--passphrase-file', at('passphrase'), ...options]
   const { stdout, stderr } = await holdfast(args, {
     ...OWN_PROCESS,
     AWS_ACCESS_KEY_ID: '',
@@ -59,12 +60,28 @@ afterAll(async () => {
   await rm(dir, { recursive: true, force: true })
 })
 
-test("uses the kit's key if the present one is refused", async () => {
-  await writeSecrets(CURRENT)
-  const { into, output, repository } = await recover()
-  expect(output).toContain(`refused the credentials in ${reference('accessKeyId')}`)
+test("keeps the kit's key while the store accepts it, whatever other key is present", async () => {
+  const variables = { AWS_ACCESS_KEY_ID: FORMER.accessKeyId, AWS_SECRET_ACCESS_KEY: FORMER.secretAccessKey }
+  for (const present of [FORMER, CURRENT]) {
+    await writeSecrets(present)
+    const { into, output, repository } = await recover(variables)
+    expect(output).not.toMatch(/cannot read the repository|credentials/)
+    expect(repository).toMatchObject({ accessKeyId: expect.stringContaining(into) })
+  }
+})
+
+test('says that the rights of a key that the user names are unchecked', async () => {
+  const { repositories } = parse(await readFile(at('old/holdfast.yaml'), 'utf8'))
+  const { output } = await recover(
+    {
+      AWS_ACCESS_KEY_ID: FORMER.accessKeyId,
+      AWS_SECRET_ACCESS_KEY: FORMER.secretAccessKey,
+      AWS_ENDPOINT_URL: s3.endpoint,
+    },
+    ...['--repository', `${Object.keys(repositories)[0]}=s3://backups/shop`],
+  )
   expect(output).not.toContain('cannot read the repository')
-  expect(repository).toMatchObject({ accessKeyId: expect.stringContaining(into) })
+  expect(output).toMatch(UNCHECKED)
 })
 
 test("uses the present key after a rotation, and keeps the kit's key for decryption", async () => {
@@ -73,6 +90,7 @@ test("uses the present key after a rotation, and keeps the kit's key for decrypt
   const { into, output, repository, encryption } = await recover()
   expect(output).not.toContain('cannot read the repository')
   expect(repository).toMatchObject({ secretAccessKey: reference('secretAccessKey') })
+  expect(output).toMatch(UNCHECKED)
   expect(encryption.identityFile).toContain(into)
 })
 

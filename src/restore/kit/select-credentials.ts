@@ -7,7 +7,7 @@ import { mapPaths, parseConfig } from '../../config/load.ts'
 import { type RepositoryConfig, repositorySchema } from '../../config/schema.ts'
 import { hasErrorCode } from '../../core/errors.ts'
 import { findRepositoryMarker, listCredentials } from '../../repository/stores/open.ts'
-import { formatRepositoryLocation, STORES } from '../../repository/stores/registry.ts'
+import { formatRepositoryLocation, getLocalPath, STORES } from '../../repository/stores/registry.ts'
 import { until } from '../../util/concurrency/wait.ts'
 import type { RecoveryKit } from './kit-file.ts'
 import { isInFolder, type RecoveredConfig } from './unpack.ts'
@@ -18,34 +18,40 @@ type Credentials = Record<string, string>
 /** A lost store must not delay the recovery from the others. */
 const PROBE_TIMEOUT_MS = 10_000
 
+const UNCHECKED = 'Their rights are unchecked, and may be too few or too many. holdfast doctor tests them.'
+
 /**
- * Points each repository of the recovered configuration at the first present credentials that its store accepts: the
- * files and variables that the original configuration names, and then the provider's own variables. Otherwise the
- * kit's stay. The keys for decryption and signing are never changed.
+ * Keeps the kit's credentials of each repository, unless its store refuses them or they are missing. The repository is
+ * then pointed at the first present credentials that the store accepts: the files and variables that the original
+ * configuration names, and then the provider's own variables. The keys for decryption and signing are never changed.
  *
- * @returns A sentence for each repository whose credentials were chosen or refused.
+ * @param named - The repositories whose location and credentials the user has given.
+ * @returns A note for each repository that uses other credentials than the kit's, or has refused some.
  */
-export async function selectCredentials(recovered: RecoveredConfig, kit: RecoveryKit): Promise<string[]> {
+export async function selectCredentials(
+  recovered: RecoveredConfig,
+  kit: RecoveryKit,
+  named: readonly string[] = [],
+): Promise<string[]> {
   const { repositories: originals } = parseConfig(kit.config, kit.configFile)
   const tries = Object.entries((await recovered.load()).repositories).map(async ([name, repository]) => {
     // A store that the user has named instead has its own credentials.
     const original = originals[name]
     const isSameStore = original && formatRepositoryLocation(original) === formatRepositoryLocation(repository)
-    const candidates = isSameStore ? listCandidates(original, dirname(kit.configFile)) : []
-    return { name, ...(await findAccepted(repository, candidates)) }
+    const candidates = isSameStore && !named.includes(name) ? listCandidates(original, dirname(kit.configFile)) : []
+    return { name, repository, ...(await findReplacement(repository, candidates)) }
   })
 
   const notes: string[] = []
-  for (const { name, accepted, refused } of await Promise.all(tries)) {
+  for (const { name, repository, accepted, refused } of await Promise.all(tries)) {
     for (const [key, value] of Object.entries(accepted ?? {})) await recovered.set(['repositories', name, key], value)
     if (accepted)
-      notes.push(`The repository ${name} uses the credentials in ${describe(accepted)}, not those of the kit.`)
-    else
       notes.push(
-        ...refused.map(
-          (one) => `The repository ${name} refused the credentials in ${describe(one)}, so those of the kit are tried.`,
-        ),
+        `The repository ${name} uses the credentials in ${describe(accepted)}, because those of the kit do not work. ${UNCHECKED}`,
       )
+    else if (named.includes(name) && !getLocalPath(repository))
+      notes.push(`The repository ${name} uses the credentials that you gave, not those of the kit. ${UNCHECKED}`)
+    else notes.push(...refused.map((one) => `The repository ${name} also refused the credentials in ${describe(one)}.`))
   }
   return notes
 }
@@ -70,19 +76,31 @@ function listCandidates(original: RepositoryConfig, oldFolder: string): Credenti
   return [...(isInOldFolder ? [] : [named]), ...(hasOtherVariables ? [fromVariables] : [])]
 }
 
-async function findAccepted(repository: RepositoryConfig, candidates: Credentials[]) {
+/** Tries the candidates only if the configured credentials do not work. */
+async function findReplacement(repository: RepositoryConfig, candidates: Credentials[]) {
   const refused: Credentials[] = []
+  if (candidates.length === 0) return { refused }
+  const configured = await probeCredentials(repository)
+  if (configured !== 'refused' && configured !== 'missing') return { refused }
+
   for (const candidate of candidates) {
-    const settings = repositorySchema.parse({ ...repository, ...candidate })
-    const probe = async () => ({ marker: await findRepositoryMarker(settings) })
-    try {
-      const { marker } = await until(probe, { timeoutMs: PROBE_TIMEOUT_MS, label: 'the repository' })
-      if (marker) return { accepted: candidate, refused }
-    } catch (error) {
-      // Absent credentials fail before any request. Other failures are reported when the repository is read.
-      if (hasErrorCode(error, 'STORE_DENIED')) refused.push(candidate)
-      else if (hasErrorCode(error, 'STORE_UNREACHABLE', 'PROCESS_TIMEOUT')) break
-    }
+    const answer = await probeCredentials(repositorySchema.parse({ ...repository, ...candidate }))
+    if (answer === 'accepted') return { accepted: candidate, refused }
+    if (answer === 'refused') refused.push(candidate)
+    if (answer === 'unreachable') break
   }
   return { refused }
+}
+
+/** Reads the marker of a repository. The cause of an `unknown` answer is reported when the repository is read. */
+async function probeCredentials(settings: RepositoryConfig) {
+  const probe = async () => ({ marker: await findRepositoryMarker(settings) })
+  try {
+    const { marker } = await until(probe, { timeoutMs: PROBE_TIMEOUT_MS, label: 'the repository' })
+    return marker ? 'accepted' : 'unknown'
+  } catch (error) {
+    if (hasErrorCode(error, 'STORE_DENIED')) return 'refused'
+    if (hasErrorCode(error, 'SECRET_MISSING', 'CONFIG_INVALID')) return 'missing'
+    return hasErrorCode(error, 'STORE_UNREACHABLE', 'PROCESS_TIMEOUT') ? 'unreachable' : 'unknown'
+  }
 }
