@@ -32,21 +32,28 @@ export function parseConnection(connection: string): ConnectionParams {
  * Like {@link parseConnection}, but accepts every parameter. Use it for a string that only PostgreSQL connects with.
  */
 export function parseAnyConnection(connection: string): Record<string, string> {
-  if (!/^postgres(ql)?:\/\//.test(connection)) return parseKeywordValues(connection)
-  const [, url = connection, appended = ''] = APPENDED_DATABASE.exec(connection) ?? []
-  return { ...parseUrl(url), ...parseKeywordValues(appended) }
+  const isUrl = /^postgres(ql)?:\/\//.test(connection)
+  const [, url = connection, appended = ''] = (isUrl && APPENDED_PARAMETERS.exec(connection)) || []
+  const params = isUrl ? { ...parseUrl(url), ...parseKeywordValues(appended) } : parseKeywordValues(connection)
+  if (params['hostaddr'] === '') delete params['hostaddr']
+  return params
 }
 
-/** Matches a connection string that {@link appendDatabase} has extended. */
-const APPENDED_DATABASE = /^(.*?) (dbname='(?:[^'\\]|\\.)*')$/s
+/** Matches a connection string that {@link appendDatabase} or {@link replaceServers} has extended. */
+const APPENDED_PARAMETERS = /^(.*?)((?: (?:dbname|host|hostaddr|port)='(?:[^'\\]|\\.)*')+)$/s
 
 /**
  * Adds a database to a configured connection string, which may be a URL or contain secret references. The name is
  * escaped so that no part of it looks like a reference or a parameter. Only {@link parseConnection} understands a URL
  * with this addition.
  */
-export const appendDatabase = (connection: string, dbname: string): string =>
-  `${connection} dbname='${dbname.replace(/[\\'{=]/g, '\\$&')}'`
+export const appendDatabase = (connection: string, dbname: string): string => appendParameters(connection, { dbname })
+
+const appendParameters = (connection: string, params: ConnectionParams): string =>
+  Object.entries(params).reduce(
+    (text, [keyword, value]) => `${text} ${keyword}='${value.replace(/[\\'{=]/g, '\\$&')}'`,
+    connection,
+  )
 
 /**
  * Formats parameters as a libpq keyword/value string. Entries in `change` override them, and an undefined entry removes
@@ -179,16 +186,19 @@ export function parseKeywordValues(connection: string): Record<string, string> {
 const CONFIGURED_URL = /^(postgres(?:ql)?:\/\/(?:(?:\$\{[^}]*\}|[^@/])*@)?)(?:\$\{[^}]*\}|[^/?])*([^?]*)\??(.*)$/s
 
 /**
- * Replaces the servers in a configured connection string, and keeps its other text, including secret references. A
- * string that is a single reference is returned unchanged.
+ * Replaces the servers in a configured connection string, and keeps its other text, including secret references. If a
+ * reference stands for whole parameters, the servers are appended, so that they override any that it has.
  */
 export function replaceServers(connection: string, servers: readonly ServerAddress[]): string {
   const hosts = servers.map(({ hostaddr = '', host = hostaddr }) => host)
   const ports = servers.map(({ port = '5432' }) => port)
   const isAddress = (pair: string) => /^(?:host|hostaddr|port)\s*=/.test(pair)
-  if (/^\s*\w+\s*=/.test(connection)) {
-    const others = connection.replace(KEYWORD_PAIR, (pair) => (isAddress(pair) ? '' : pair))
-    return `${formatConnection({ host: hosts.join(), port: ports.join() })} ${others}`.trim()
+  if (!CONFIGURED_URL.test(connection)) {
+    const others = connection.replace(KEYWORD_PAIR, (pair) => (isAddress(pair) ? '' : pair)).trim()
+    const [host, port] = [hosts.join(), ports.join()]
+    return /(^|[^=\s]\s+)\$\{/.test(others)
+      ? appendParameters(others, { host, hostaddr: '', port })
+      : `${formatConnection({ host, port })} ${others}`.trim()
   }
   return connection.replace(CONFIGURED_URL, (_, start: string, path: string, query: string) => {
     const address = hosts.map((host, index) => `${encodeURIComponent(host)}:${ports[index]}`).join()

@@ -1,68 +1,133 @@
-/** Points a source that streams WAL at the server to which `recover` has restored its databases. */
+/**
+ * Points a source that streams WAL at the server to which `recover` has restored its databases, or leaves it off. The
+ * old server may still answer, as in a rehearsal. Its slot belongs to the original installation.
+ */
 import { getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { formatShortList } from '../../core/format.ts'
+import { findNewestPoint } from '../../core/points/selection-rules.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
 import { openSource } from '../../drivers/source.ts'
-import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
-import { listConfiguredServers, replaceServers } from '../../postgres/connection/conninfo.ts'
+import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
+import { readSystemId } from '../../monitoring/status/live-clusters.ts'
+import { getBastion, resolveConnection } from '../../postgres/connection/configured-connection.ts'
+import { listConfiguredServers, parseConnection, replaceServers } from '../../postgres/connection/conninfo.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
 import { loadWithDatabases, resumeSchedules } from './recover-databases.ts'
 import type { RecoveredInstallation, SourceOutcome } from './recover-source.ts'
 
-/** Returns the sources whose `walSource` is `name`, without the databases that were dropped on purpose. */
-const listLinkedSources = ({ sources, discovered }: Config, name: string): string[] =>
-  Object.entries(sources).flatMap(([source, settings]) =>
-    getTraits(settings).walSource === name && !discovered?.get(source)?.dropAccepted ? source : [],
+/**
+ * Returns the databases whose WAL the source `name` streams, without those that were dropped on purpose. Empty if it
+ * streams none.
+ */
+export function listStreamedDatabases(config: Config, name: string): string[] {
+  if (getTraits(getSourceConfig(config, name)).streamedArchive === undefined) return []
+  return Object.entries(config.sources).flatMap(([source, settings]) =>
+    getTraits(settings).walSource === name && !config.discovered?.get(source)?.dropAccepted ? source : [],
   )
+}
 
 /** Returns true if a source needs no restore of its own, because its databases bring the data back. */
 export function followsItsDatabases(config: Config, name: string): boolean {
   const settings = getSourceConfig(config, name)
-  const { streamedArchive, group } = getTraits(settings)
-  return streamedArchive !== undefined && !settings.host && !group && listLinkedSources(config, name).length > 0
+  return !settings.host && !getTraits(settings).group && listStreamedDatabases(config, name).length > 0
+}
+
+/** `restored` names the sources that this run has restored. */
+type StreamRecovery = RecoveredInstallation & DriverContext & { restored: readonly string[] }
+
+/** Returns the connection string of a source, or an empty string if this machine lacks its secret. */
+const findConnection = (config: Config, name: string): Promise<string> =>
+  resolveConnection(getTraits(getSourceConfig(config, name))).catch(() => '')
+
+/** Returns the databases that have left the server which the connection of the streaming source names. */
+async function listMovedDatabases(job: StreamRecovery, config: Config, source: string): Promise<string[]> {
+  const own = await findConnection(config, source)
+  const stored = await listPointsWithForks(job, source).catch(() => undefined)
+  const formerId = findNewestPoint(stored?.points ?? [])?.position?.systemId
+
+  let ownId: Promise<string | undefined> | undefined
+  const hasMoved = async (name: string) => {
+    const isRestored = job.restored.includes(name)
+    if (getSourceConfig(config, name).awaitingRecovery) return isRestored
+    const connection = await findConnection(config, name)
+    if (connection && own && formatAddress(connection) === formatAddress(own)) return false
+
+    // Another address may be a standby, or another name. The old server may be lost, so it is asked last.
+    const systemId = await readSystemId(connection)
+    if (systemId === undefined) return isRestored
+    if (formerId === undefined ? !isRestored : systemId === formerId) return false
+    ownId ??= readSystemId(own)
+    return systemId !== (await ownId)
+  }
+  const databases = listStreamedDatabases(config, source)
+  const moved = await mapConcurrently(databases, hasMoved)
+  return databases.filter((_, index) => moved[index])
+}
+
+/** Sets `awaitingRecovery`, which stops the stream and the schedules, and returns the outcome. */
+async function leaveOff({ recovered }: StreamRecovery, source: string, reason: string, next: string) {
+  await recovered.set(['sources', source, 'awaitingRecovery'], true)
+  const summary = `streaming stays off, because ${reason}`
+  return { source, state: 'skipped', summary, warnings: [], notes: [`next: ${next}`] } satisfies SourceOutcome
+}
+
+const formatManualSteps = ({ recovered }: StreamRecovery, source: string): string =>
+  `point sources.${source} in ${recovered.file} at the new server, and repeat this command with --to ${source}=keep`
+
+/** Lets a source stream with its connection as it is, unless one of its databases is now on another server. */
+export async function keepWalSource(job: StreamRecovery, source: string): Promise<SourceOutcome> {
+  const config = await loadWithDatabases(job.recovered, job.config)
+  const moved = await listMovedDatabases(job, config, source)
+  if (moved.length > 0) {
+    const reason = `its connection does not name the server that now has ${formatShortList(moved)}`
+    const next = `${formatManualSteps(job, source)}. To stream from the old server, remove walSource from those databases instead`
+    return leaveOff(job, source, reason, next)
+  }
+  await resumeSchedules(job.recovered, job.config, source)
+  return { source, state: 'kept', summary: 'kept as it is', warnings: [], notes: [] }
 }
 
 /**
- * Lets such a source stream again, once all its databases are on one server. A server that is not prepared for that
- * gets warnings.
+ * Lets a source that {@link followsItsDatabases} stream again, once all its databases are on one server. A server that
+ * is not prepared for that gets warnings.
  */
-export async function recoverWalSource(
-  job: RecoveredInstallation & DriverContext,
-  source: string,
-): Promise<SourceOutcome> {
+export async function recoverWalSource(job: StreamRecovery, source: string): Promise<SourceOutcome> {
   const { recovered } = job
-  const skip = (reason: string): SourceOutcome => {
-    return { source, state: 'skipped', summary: `skipped, because ${reason}`, warnings: [], notes: [] }
-  }
-  const resolve = (config: Config, name: string) => resolveConnection(getTraits(getSourceConfig(config, name)))
 
   // The WAL of a server without the data would hide the end of the lost server's WAL.
   const before = await loadWithDatabases(recovered, job.config)
-  const linked = listLinkedSources(before, source)
+  const linked = listStreamedDatabases(before, source)
   const waiting = linked.filter((name) => getSourceConfig(before, name).awaitingRecovery)
-  if (waiting.length > 0) return skip(`${formatShortList(waiting)} must be restored first`)
-  const connections = await Promise.all(linked.map((name) => resolve(before, name).catch(() => '')))
+  if (waiting.length > 0)
+    return leaveOff(job, source, `${formatShortList(waiting)} must be restored first`, 'then repeat this command')
+  const connections = await Promise.all(linked.map((name) => findConnection(before, name)))
   const [server, ...others] = new Map(connections.map((connection) => [formatAddress(connection), connection])).values()
-  if (!server || others.length > 0) return skip('its databases are no longer on one known server')
+  if (!server || others.length > 0) {
+    const next = `remove walSource from the databases on other servers. Then ${formatManualSteps(job, source)}`
+    return leaveOff(job, source, 'its databases are no longer on one known server', next)
+  }
 
+  // A secret reference can hide a part of the address, so only the resolved connection shows that the edit has worked.
   const path = ['sources', source, 'connection']
-  const written = String(recovered.get(path))
-  const edited = replaceServers(written, listConfiguredServers(server))
-  if (edited !== written) {
-    await recovered.set(path, edited)
-    await recovered.set(['sources', source, 'ssh'], undefined)
+  await recovered.set(path, replaceServers(String(recovered.get(path)), listConfiguredServers(server)))
+  if (!getBastion(parseConnection(server))) await recovered.set(['sources', source, 'ssh'], undefined)
+  const config = await loadWithDatabases(recovered, job.config)
+  const connection = await findConnection(config, source)
+  if (!connection || formatAddress(connection) !== formatAddress(server)) {
+    const problem = connection ? `does not name ${formatAddress(server)}` : 'has a secret that cannot be read here'
+    return leaveOff(job, source, `its connection ${problem}`, formatManualSteps(job, source))
   }
   await resumeSchedules(recovered, job.config, source)
 
-  const config = await loadWithDatabases(recovered, job.config)
   const check = async () => {
     const settings = getSourceConfig(config, source)
-    const context = { source, config: settings, connection: await resolve(config, source), secret: resolveSecret }
+    const context = { source, config: settings, connection, secret: resolveSecret }
     const { checks } = await openSource(await loadDriver(settings), context).preflight(job)
     return checks.flatMap(({ ok, report, detail, next }) =>
       !ok && report !== 'note' ? `${detail}. Next: ${next}` : [],

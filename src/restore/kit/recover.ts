@@ -23,7 +23,7 @@ import {
 } from './recover-source.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { createWalPlanner, withRecoveredDatabases } from './recover-from-wal.ts'
-import { followsItsDatabases, recoverWalSource } from './recover-wal-source.ts'
+import { followsItsDatabases, keepWalSource, listStreamedDatabases, recoverWalSource } from './recover-wal-source.ts'
 
 /**
  * Returns the operations of one run of `recover`. Call `close` afterwards.
@@ -97,9 +97,11 @@ export function openRecovery(installation: RecoveredInstallation, time?: string)
      */
     async restore(plan: readonly PlannedSource[], options: RecoveryOptions) {
       const getTarget = ({ name }: PlannedSource) => options.targets.get(name)
-      const { followers = [], steps = [] } = Object.groupBy(plan, (step) =>
-        step.followsDatabases && getTarget(step) === undefined ? 'followers' : 'steps',
-      )
+      // A stream comes last, because it depends on where its databases are.
+      const { streams = [], steps = [] } = Object.groupBy(plan, (step) => {
+        const isKeptStream = getTarget(step) === 'keep' && listStreamedDatabases(config, step.name).length > 0
+        return isKeptStream || (step.followsDatabases && getTarget(step) === undefined) ? 'streams' : 'steps'
+      })
       const loaded = steps.filter((step) => ![undefined, 'keep', 'skip'].includes(getTarget(step)))
       const context = { config, services, signal: options.signal, onProgress: options.onProgress }
 
@@ -119,7 +121,15 @@ export function openRecovery(installation: RecoveredInstallation, time?: string)
           sources.push(await recoverSource({ ...installation, ...step, ...options, ...own }))
         }
       })
-      for (const { name } of followers) sources.push(await recoverWalSource({ ...installation, ...options }, name))
+      const restored = sources.flatMap(({ source, state }) => (state === 'restored' ? source : []))
+      const job = { ...installation, ...options, restored }
+      for (const step of streams)
+        sources.push(await (getTarget(step) === 'keep' ? keepWalSource : recoverWalSource)(job, step.name))
+
+      // An earlier run may have kept a stream, before this one moved its databases.
+      for (const [name, { awaitingRecovery }] of Object.entries(config.sources))
+        if (!awaitingRecovery && listStreamedDatabases(config, name).some((database) => restored.includes(database)))
+          sources.push(await keepWalSource(job, name))
 
       const after = await loadWithDatabases(recovered, config)
       const all = Object.entries({ ...after.sources, ...listWrittenSources(after) })
