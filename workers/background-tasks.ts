@@ -10,6 +10,7 @@ import { APPLIED_CONFIG } from '../src/temporal/applied-config.ts'
 import { renewNotices } from '../src/temporal/notices.ts'
 import { renewStoredValue } from '../src/temporal/stored-values.ts'
 import { inspectPrograms, publishWorkerPrograms } from '../src/temporal/worker-programs.ts'
+import { removeOrphanedDirs } from '../src/driver-kit/orphaned-dirs.ts'
 
 const log = logger('worker')
 const RETRY_MS = 5_000
@@ -92,6 +93,14 @@ export function keepProgramsPublished(
       .catch((error: unknown) => log.debug({ error: messageOf(error) }, 'cannot publish the list of its programs'))
   })
 }
+
+const ORPHAN_INTERVAL_MS = 600_000
+
+/** Removes what killed workers and commands have left on this machine, until `signal` aborts. */
+export const keepRemovingOrphanedDirs = ({ getConfig }: InspectedWorker, signal: AbortSignal): Promise<void> =>
+  repeat('remove the directories of killed processes', ORPHAN_INTERVAL_MS, signal, () =>
+    removeOrphanedDirs(Object.values(getConfig().sources)),
+  )
 
 /** Keeps the process alive if its output cannot be written, for example to a log file on a full disk. */
 export function ignoreOutputErrors(): void {

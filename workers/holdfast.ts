@@ -16,8 +16,10 @@ if (errorExitCode > 0) {
 // A reader that closes the pipe early, such as `head`, is not an error.
 process.stdout.on('error', (error: NodeJS.ErrnoException) => {
   if (error.code === 'EPIPE') process.exit(0)
-  throw error
+  if (error.code !== 'EIO') throw error
 })
+// After a hangup, the terminal or pipe is gone, and the command must still clean up.
+process.stderr.on('error', () => {})
 if (args.length === 1 && args[0] === '--version')
   process.stdout.write(`${(await import('../src/core/version.ts')).VERSION}\n`)
 else process.exitCode = await (await import('./command-line.ts')).runCommand(args)

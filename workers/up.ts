@@ -34,6 +34,7 @@ import {
   keepStoredValues,
   repeat,
   keepProgramsPublished,
+  keepRemovingOrphanedDirs,
 } from './background-tasks.ts'
 import { reportIgnoredVariables } from './container-variables.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
@@ -42,7 +43,7 @@ import { createSelfCheck, SELF_CHECK_INTERVAL_MS } from './self-check.ts'
 import { openServices } from './services.ts'
 import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, type RunningWorker, startWorker } from './worker.ts'
-import { removeOrphanedTempDirs } from '../src/util/filesystem/process-temp-dir.ts'
+import { STOP_SIGNALS } from '../src/util/process/stop-signals.ts'
 
 /** How soon `up` notices that Temporal was restarted. */
 const RESTART_POLL_MS = 500
@@ -66,7 +67,7 @@ interface Shutdown {
 }
 
 /**
- * Runs until SIGINT or SIGTERM, and applies each change of the configuration file. Sends a failure to the notification
+ * Runs until SIGINT, SIGTERM or SIGHUP, and applies each change of the configuration file. Sends a failure to the notification
  * channels.
  *
  * @throws BUSY if another `holdfast up` uses the state directory, or a port is in use.
@@ -76,7 +77,7 @@ export async function up(options: UpOptions): Promise<void> {
   const { stateDir, report } = options
   const stopping = new AbortController()
   const stop = () => stopping.abort()
-  for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, stop)
+  for (const signal of STOP_SIGNALS) process.on(signal, stop)
   const shutdown: Shutdown = { cleanups: [] }
   try {
     await runUntilStopped(options, stopping.signal, shutdown)
@@ -91,7 +92,7 @@ export async function up(options: UpOptions): Promise<void> {
     stop()
     for (const cleanUp of shutdown.cleanups.toReversed())
       await cleanUp().catch((error: unknown) => report(describeFailure('Cannot shut down cleanly', error)))
-    for (const signal of ['SIGINT', 'SIGTERM'] as const) process.off(signal, stop)
+    for (const signal of STOP_SIGNALS) process.off(signal, stop)
   }
 }
 
@@ -197,7 +198,7 @@ async function runUntilStopped(options: UpOptions, signal: AbortSignal, shutdown
     signal,
     async () => temporal.isDown() || isInService() || bringIntoService(),
   )
-  void removeOrphanedTempDirs()
+  void keepRemovingOrphanedDirs(worker, signal)
   void keepProgramsPublished(worker, signal)
   void keepStoredValues(client, signal)
   void watchTakeovers({ getConfig, stateDir, isControl: true, isEmbedded: true, signal, report })

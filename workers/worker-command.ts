@@ -20,17 +20,18 @@ import {
   repeat,
   withNewClient,
   keepProgramsPublished,
+  keepRemovingOrphanedDirs,
 } from './background-tasks.ts'
 import { openFirstBackupQueue, runDiscovery } from './database-watch.ts'
 import { type FollowedConfig, followConfigFile, keepWorkerCurrent } from './follow-config.ts'
 import { watchTakeovers } from './takeover-watch.ts'
 import { installRuntime, parseRoles, type RunningWorker, startWorker } from './worker.ts'
-import { removeOrphanedTempDirs } from '../src/util/filesystem/process-temp-dir.ts'
+import { STOP_SIGNALS } from '../src/util/process/stop-signals.ts'
 
 const log = logger('worker')
 
 /**
- * Runs a worker until SIGINT or SIGTERM, then shuts it down gracefully. It applies each change of the
+ * Runs a worker until SIGINT, SIGTERM or SIGHUP, then shuts it down gracefully. It applies each change of the
  * configuration file. After a takeover, it serves the new control plane instead.
  */
 export async function serve(options: WorkerCommandOptions): Promise<void> {
@@ -80,10 +81,10 @@ async function serveTemporal(
     })
   const worker = await startWorker(config, parseRoles(roles), { abandoned: moved })
   const signalled = new Promise<string>((resolve) => {
-    for (const signal of ['SIGINT', 'SIGTERM'] as const) process.on(signal, resolve)
+    for (const signal of STOP_SIGNALS) process.on(signal, resolve)
   })
-  void removeOrphanedTempDirs()
   const stopping = new AbortController()
+  void keepRemovingOrphanedDirs(worker, stopping.signal)
   const probing = control && keepLivenessProbe(config, stopping.signal)
   // Not awaited, because a silent server must not delay the shutdown.
   void keepProgramsPublished(worker, stopping.signal)

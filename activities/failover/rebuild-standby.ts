@@ -6,7 +6,6 @@ import { join } from 'node:path'
 import { listRecipients } from '../../src/repository/key-files.ts'
 import type { LostWrites, RebuildMethod } from '../../src/contract/failover.ts'
 import { errors, hasErrorCode, messageOf } from '../../src/core/errors.ts'
-import { formatKeyTimestamp } from '../../src/core/points/ids.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { listUnarchivedWal, readArchiveCommand } from '../../src/failover/archive-status.ts'
 import { archiveReadyFiles } from '../../src/failover/promote/drain.ts'
@@ -52,6 +51,7 @@ import { archiveMissedWal } from './archive-missed-wal.ts'
 import { getSourceConfig } from '../runtime/services.ts'
 import { isPatroni } from '../../src/failover/patroni/cluster.ts'
 import { joinCluster } from '../../src/failover/patroni/join.ts'
+import { lostWritesPrefix } from '../../src/repository/catalog/layout.ts'
 
 interface RebuildInput {
   primary: string
@@ -280,7 +280,7 @@ async function createLostWritesSink({ services, group, signal, onProgress }: Sit
     })
   return createArtifactSink({
     store: await services.store(getSourceConfig(config, source).repository),
-    prefix: `holdfast/v1/${source}/lost-${lsn.replace('/', '-').toLowerCase()}/${formatKeyTimestamp(new Date())}/`,
+    prefix: lostWritesPrefix(source, lsn, new Date()),
     attempt: 1,
     recipients: listRecipients(config.encryption),
     signal,

@@ -16,6 +16,7 @@ import {
   listPreviewTriggers,
   tabulatePreview,
 } from '../../src/contract/table-preview.ts'
+import { selectsParts } from '../../src/driver-kit/requested-paths.ts'
 
 interface InPlaceFacts {
   manifest: Manifest
@@ -116,12 +117,12 @@ export function describeRestorePreview({
 }
 
 function describeLostChanges(
-  { time, sequence, endOfLog, mode, parts, server, into }: DriverRestoreOptions,
+  { time, sequence, endOfLog, mode, server, into, ...options }: DriverRestoreOptions,
   age: string,
 ): string {
   if (server?.isSource === false)
     return `The present contents of ${server.database} on ${server.name}. The old database is kept under another name.`
-  const scope = parts ? 'to the restored parts' : 'to the live data'
+  const scope = selectsParts(options) ? 'to the restored parts' : 'to the live data'
   if (mode === 'empty') return 'Nothing: the restore fails if the destination has data.'
   if (mode === 'upsert') return 'The current value of every item that is also in the recovery point.'
   if (into !== undefined) return `The present contents of ${into}, if it has any.`

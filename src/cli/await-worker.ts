@@ -4,11 +4,10 @@ import { EXIT } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import type { OnUpdateSent } from '../temporal/runs/send-update.ts'
 import { type CommandContext, EarlyExit } from './context.ts'
+import { STOP_SIGNALS } from '../util/process/stop-signals.ts'
 
 /** A running worker answers well within this time. */
 const QUIET_MS = 2_000
-const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
-
 /**
  * Runs `send`, which sends the update `name` to a run, and must pass `onSent` to `sendUpdate`.
  *

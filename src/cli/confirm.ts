@@ -10,6 +10,7 @@ import { formatConfirmCommand, formatDecision } from '../results/format-decision
 import { sendUpdate } from '../temporal/runs/send-update.ts'
 import { awaitWorker } from './await-worker.ts'
 import { type CommandContext, Detached, EarlyExit, getCurrentUser, withTemporalClient } from './context.ts'
+import { STOP_SIGNALS } from '../util/process/stop-signals.ts'
 
 /**
  * Shows the preview of a waiting request, and sends the confirmation if the user types `yes`. Any other answer cancels
@@ -50,8 +51,6 @@ export async function askForConfirmation(
   const confirmation = { actor: context.actor ?? getCurrentUser(), preview }
   await awaitWorker(context, { run: workflowId, name }, (onSent) => sendUpdate(handle, name, confirmation, onSent))
 }
-
-const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
 /** Returns if the user types `yes`. Otherwise cancels the request, and throws. */
 async function requireYes(context: CommandContext, { workflowId }: WorkflowHandle): Promise<void> {

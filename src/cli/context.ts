@@ -12,6 +12,7 @@ import type { CommandOutput } from './output.ts'
 import type { OpenedServices } from '../monitoring/status/opened-services.ts'
 import { parseTime } from '../core/time/parse-time.ts'
 import { capitalize } from '../core/format.ts'
+import { STOP_SIGNALS } from '../util/process/stop-signals.ts'
 
 /** Options of `holdfast worker`. */
 export interface WorkerCommandOptions {
@@ -167,15 +168,16 @@ export async function withServices<T>(
   }
 }
 
-/** Runs `use` with a signal that Ctrl-C aborts. */
+/** Runs `use` with a signal that Ctrl-C, SIGTERM and SIGHUP abort, so that it can clean up. */
 export async function withInterruptSignal<T>(use: (signal: AbortSignal) => Promise<T>): Promise<T> {
   const controller = new AbortController()
-  const abort = () => controller.abort(new Error('stopped by Ctrl-C'))
-  process.on('SIGINT', abort)
+  const abort = (name: NodeJS.Signals) =>
+    controller.abort(new Error(`stopped by ${name === 'SIGINT' ? 'Ctrl-C' : name}`))
+  for (const name of STOP_SIGNALS) process.on(name, abort)
   try {
     return await use(controller.signal)
   } finally {
-    process.off('SIGINT', abort)
+    for (const name of STOP_SIGNALS) process.off(name, abort)
   }
 }
 

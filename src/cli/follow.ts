@@ -32,6 +32,7 @@ import {
 import type { CommandOutput } from './output.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import type { Lines } from '../results/summarize-result.ts'
+import { STOP_SIGNALS } from '../util/process/stop-signals.ts'
 
 const POLL_INTERVAL_MS = 500
 /** While the history of a run does not grow, the poll interval rises to the workers' heartbeat interval. */
@@ -45,7 +46,6 @@ const NO_WORKER_HINT =
   'The run waits, because Temporal lists no worker. Start holdfast up, or with a Temporal server of your own, holdfast worker'
 const NO_ANSWER_HINT =
   'The progress of the run is unknown, because the query for it got no answer in time. Still waiting'
-const INTERRUPT_SIGNALS = ['SIGINT', 'SIGTERM'] as const
 
 /**
  * Starts a workflow, follows it to its end and returns its result. Rethrows the failure of the run.
@@ -131,7 +131,7 @@ async function checkRequest(context: CommandContext, type: WorkflowType, input: 
  * Shows the progress of a run until it ends, and returns its result. Rethrows the failure of the run, and sets
  * `context.isDegraded` if the run ended as degraded.
  *
- * @throws Detached if the process receives SIGINT or SIGTERM first.
+ * @throws Detached if the process receives a stop signal first.
  * @throws EarlyExit if the run needs a confirmation and does not get it.
  */
 export async function followRun<T>(context: CommandContext, handle: WorkflowHandle): Promise<T> {
@@ -170,7 +170,7 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
     isInterrupted = true
     stopped.resolve(undefined)
   }
-  for (const signal of INTERRUPT_SIGNALS) process.on(signal, onInterrupt)
+  for (const signal of STOP_SIGNALS) process.on(signal, onInterrupt)
   const result = handle.client.connection.withAbortSignal(requests.signal, () => handle.result())
   result.then(onEnd, onEnd)
   const poll = createRunPoller(handle, requests.signal)
@@ -208,7 +208,7 @@ async function showProgressUntilEnd(context: CommandContext, handle: WorkflowHan
   } finally {
     // Keep the handlers after an interrupt, so that a second signal cannot kill the process before it prints how to
     // watch the run.
-    if (!isInterrupted) for (const signal of INTERRUPT_SIGNALS) process.off(signal, onInterrupt)
+    if (!isInterrupted) for (const signal of STOP_SIGNALS) process.off(signal, onInterrupt)
     // Cancel pending requests and the timer, which would otherwise delay the exit of the process.
     requests.abort()
   }

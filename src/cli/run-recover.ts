@@ -23,6 +23,7 @@ import { prepareDatabases } from '../restore/kit/recover-databases.ts'
 import { selectCredentials } from '../restore/kit/select-credentials.ts'
 import { unpackKit } from '../restore/kit/unpack.ts'
 import { formatNotHeld, readPassphrase } from './recovery-kit.ts'
+import { removeOrphanedDirs } from '../driver-kit/orphaned-dirs.ts'
 
 /** The arguments of `holdfast recover`. `to`, `point` and `repository` are lists of `name=value`. */
 interface RecoverOptions {
@@ -90,6 +91,9 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
     output.note([...formatWarnings(warnings), ...table, ''].join('\n'))
     await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
+
+    // An earlier attempt may have been killed.
+    await removeOrphanedDirs(Object.values(config.sources))
 
     const { skipUnrestorable, acceptDifference: acceptDifferences } = options
     const roles = options.role && parseNameValuePairs(options.role, '--role', 'postgres=admin')

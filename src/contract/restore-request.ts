@@ -79,6 +79,7 @@ function buildFields() {
 
     // Selection of parts
     parts: names.describe('restore only these parts of the recovery point'),
+    patterns: names.describe('files and buckets: restore only the paths that match these globs, and `parts`'),
     tables: names.describe('PostgreSQL: restore these tables, and show what copyBack would change'),
     relatedTables: z
       .boolean()
@@ -124,7 +125,7 @@ export function listUsedFields({ recoveryPoint = 'latest', ...request }: Partial
   )
 }
 
-const DRIVER_FIELDS: RestoreField[] = ['parts', 'mode', 'into', 'skipUnrestorable']
+const DRIVER_FIELDS: RestoreField[] = ['parts', 'patterns', 'mode', 'into', 'skipUnrestorable']
 /** With one of these, the recovery point is chosen first, and a target only limits the replay after it. */
 const POINT_FIRST_FIELDS: RestoreField[] = ['inPlace', 'server', 'recoveryPoint', ...DRIVER_FIELDS]
 /** These need a recovery whose target selects the base backup. */
@@ -145,7 +146,7 @@ export function selectsBaseBackup(request: Partial<RestoreInput>): boolean {
 
 /** Each rule has two groups of fields that cannot be combined, and further advice. */
 const EXCLUSIONS: [RestoreField[], RestoreField[], string?][] = [
-  [['inPlace', 'tables', 'credentials', 'parts', 'mode', 'target.endOfLog'], ['server']],
+  [['inPlace', 'tables', 'credentials', 'parts', 'patterns', 'mode', 'target.endOfLog'], ['server']],
   [
     ['inPlace', ...DRIVER_FIELDS],
     ['tables'],
@@ -214,12 +215,13 @@ export function findRestoreConflict(request: Partial<RestoreInput>, label: (fiel
 
 /** Returns the options that a request passes to the driver of its source. */
 export function toDriverOptions(request: Partial<RestoreInput>) {
-  const { parts, tables, mode, roles, createRoles, skipUnrestorable, acceptDifferences, jobs } = request
+  const { parts, patterns, tables, mode, roles, createRoles, skipUnrestorable, acceptDifferences, jobs } = request
   const { time, sequence, endOfLog } = request.target ?? {}
   // With a server, `into` is the name of the database, which is part of the destination.
   const into = request.server === undefined ? request.into : undefined
   return {
     parts,
+    patterns,
     tables,
     into,
     mode,
@@ -240,6 +242,7 @@ const COMMAND_OPTIONS: Partial<Record<RestoreField, string>> = {
   server: '--server',
   confirm: '--confirm',
   parts: '--part',
+  patterns: '--pattern',
   tables: '--table',
   relatedTables: '--no-related-tables',
   where: '--where',

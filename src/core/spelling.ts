@@ -39,3 +39,28 @@ function editDistance(a: string, b: string): number {
   }
   return previous.at(-1) ?? 0
 }
+
+const MAX_SIMILAR_PATHS = 5
+
+/**
+ * Collects the paths that a person may have meant by `wanted`: those with the same name in another folder, and those
+ * with a similar name in the same folder.
+ */
+export function collectSimilarPaths(wanted: string) {
+  const split = (path: string) => {
+    const start = path.lastIndexOf('/') + 1
+    return { folder: path.slice(0, start), name: path.slice(start).toLowerCase() }
+  }
+  const own = split(wanted)
+  const found: string[] = []
+  return {
+    found,
+    add(path: string): void {
+      if (found.length === MAX_SIMILAR_PATHS) return
+      const { folder, name } = split(path)
+      // The comparison of the lengths avoids most of the slower comparisons.
+      const isNear = folder === own.folder && Math.abs(name.length - own.name.length) <= 2
+      if (name === own.name || (isNear && didYouMean(own.name, [name]))) found.push(path)
+    },
+  }
+}

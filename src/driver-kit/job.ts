@@ -199,6 +199,8 @@ export type SnapshotHandle = Readonly<Record<string, string | number | boolean>>
 export interface DriverRestoreOptions {
   /** Restore only these files, graphs, collections or schemas, by the names that `holdfast point show` lists. */
   parts?: readonly string[]
+  /** Restore only the files or keys that match these globs, and those in `parts`. */
+  patterns?: readonly string[]
   /**
    * The PostgreSQL tables whose rows must be restored. The driver may omit the rows of all other tables. Applies only
    * to a restore to a new instance.

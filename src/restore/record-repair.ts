@@ -13,6 +13,7 @@ import type { DriverRestoreOptions } from '../driver-kit/job.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { isRegularBackup } from '../core/points/ids.ts'
+import { selectsParts } from '../driver-kit/requested-paths.ts'
 
 interface Repositories {
   config: Config
@@ -25,8 +26,8 @@ export function toRepair(
   options: DriverRestoreOptions,
 ): Omit<Repair, 'at'> {
   const [id, createdAt] = [manifest.id, getHistoryTime(manifest)]
-  const { parts, mode, time, sequence, endOfLog } = options
-  if (parts || mode === 'upsert' || endOfLog) return { from: id }
+  const { mode, time, sequence, endOfLog } = options
+  if (selectsParts(options) || mode === 'upsert' || endOfLog) return { from: id }
   return time !== undefined || sequence !== undefined
     ? { from: id, replacesAfter: time ?? createdAt }
     : { from: id, restoredId: id, replacesAfter: createdAt }

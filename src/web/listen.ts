@@ -15,6 +15,7 @@ import { isLoopback } from '../util/network/local-address.ts'
 import { createConnection } from '../util/network/temporal-connection.ts'
 import type { WebContext } from './api.ts'
 import { createWebServer } from './server.ts'
+import { STOP_SIGNALS } from '../util/process/stop-signals.ts'
 
 const REFRESH_INTERVAL_MS = 10_000
 const LOOPBACK = '127.0.0.1'
@@ -178,13 +179,13 @@ export function createOverviewCache(collect: () => Promise<Overview>): Refreshin
   return { ...cached, read: async (maxWaitMs) => assessHealth(await cached.read(maxWaitMs), Date.now()) }
 }
 
-/** Runs the web server until the process receives SIGINT or SIGTERM. */
+/** Runs the web server until the process receives SIGINT, SIGTERM or SIGHUP. */
 export async function servePage(
   options: WebServerOptions,
   onReady: (served: RunningWebServer) => Promise<void>,
 ): Promise<void> {
   const stopped = new Promise<void>((stop) => {
-    for (const signal of ['SIGINT', 'SIGTERM'] as const) process.once(signal, () => stop())
+    for (const signal of STOP_SIGNALS) process.once(signal, () => stop())
   })
   const served = await startWebServer(options)
   await onReady(served)

@@ -1,12 +1,14 @@
 /** Tests the defaults that use the WAL, and `recover` after the loss of server and worker. The tests build on each other. */
-import { readFile, writeFile } from 'node:fs/promises'
+import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { parse } from 'yaml'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
-import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import { type Cluster, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { queryColumn } from '../../src/postgres/connection/client.ts'
-import { holdfast } from '../support/cli.ts'
+import { until } from '../../src/util/concurrency/wait.ts'
+import { processesIn } from '../../src/util/process/find-processes.ts'
+import { holdfast, interrupt } from '../support/cli.ts'
 import { type ContinuousInstallation, openContinuous, SOURCE } from '../support/continuous.ts'
 
 const cleanup = createCleanup()
@@ -167,6 +169,46 @@ describe('a dump that is recovered from WAL', { timeout: 400_000 }, () => {
     )
     expect(stderr).toMatch(/would empty public.sessions.*--accept-difference public.sessions/s)
     expect(await listIds(site.cluster, 'orders', 'sessions')).toEqual([1, 2])
+  })
+
+  describe('offline', () => {
+    let tempDir: string
+    const listServers = async () => (await processesIn(tempDir)).map(({ name }) => name)
+    const listLeftovers = async () => (await readdir(tempDir)).filter((name) => /^holdfast-(replay|dumps)-/.test(name))
+    const request = (...args: string[]) => [
+      '--config',
+      join(site.home, 'holdfast.yaml'),
+      'restore',
+      'shop',
+      '--offline',
+      ...args,
+    ]
+
+    async function stopDuringReplay(signal: NodeJS.Signals) {
+      tempDir = await createAccessibleTempDir('hf-offline-')
+      onTestFinished(() => rm(tempDir, { recursive: true }))
+      const time = await readClock()
+      await sql('select pg_current_xact_id()')
+      await site.catchUp()
+      const meanwhile = async () => {
+        await until(async () => (await listServers()).includes('postgres'), { timeoutMs: 60_000, label: 'the replay' })
+      }
+      const args = request('--time', time, '--server', 'staging', '--into', 'interrupted')
+      await interrupt(args, /./, { signal, meanwhile, env: { TMPDIR: tempDir } })
+    }
+
+    it.each(['SIGTERM', 'SIGHUP'] as const)('leaves no data and no server after %s', async (signal) => {
+      await stopDuringReplay(signal)
+      expect([await listLeftovers(), await listServers()]).toEqual([[], []])
+    })
+
+    it('is removed after SIGKILL by the next restore, whose result stays', async () => {
+      await stopDuringReplay('SIGKILL')
+      expect(await listLeftovers()).not.toEqual([])
+      const { code } = await holdfast(request('--into', join(tempDir, 'result')), { TMPDIR: tempDir })
+      expect([code, await listLeftovers(), await listServers()]).toEqual([0, [], []])
+      expect(await readdir(join(tempDir, 'result'))).not.toEqual([])
+    })
   })
 
   it('needs only the URL of the repository and the keys', async () => {

@@ -26,6 +26,7 @@ interface DiffOptions {
   recoveryPoint?: string
   other?: string
   part?: string[]
+  pattern?: string[]
   mode?: DriverRestoreOptions['mode']
   repository?: string
 }
@@ -36,6 +37,7 @@ export function addDiffCommand(point: CliCommand): void {
     .command('diff <source> [recovery-point] [other]')
     .description('show what a restore in place would change, or compare two recovery points')
     .option('--part <name>', 'compare only this part; repeatable', collectRepeated)
+    .option('--pattern <glob>', 'compare only the files or keys that match; repeatable', collectRepeated)
     .addOption(new Option('--mode <mode>', 'assume this restore mode').choices(['replace', 'upsert']))
     .option('--repository <name>', 'read the replicas in this repository')
     .handle<DiffOptions>((context, options) => {
@@ -46,7 +48,7 @@ export function addDiffCommand(point: CliCommand): void {
 }
 
 function previewRestore(context: CommandContext, options: DiffOptions, signal: AbortSignal): Promise<void> {
-  const { source, recoveryPoint = 'latest', part: parts, mode, repository } = options
+  const { source, recoveryPoint = 'latest', part: parts, pattern: patterns, mode, repository } = options
   return withServices(context, async (services, config) => {
     getSourceConfig(config, source)
     const { inPlace, kind } = await services.driver(source)
@@ -72,7 +74,7 @@ function previewRestore(context: CommandContext, options: DiffOptions, signal: A
           findHeaders: catalog.headers(),
           signal,
         })
-        const options = { ...(parts && { parts }), ...(mode && { mode }) }
+        const options = { ...(parts && { parts }), ...(patterns && { patterns }), ...(mode && { mode }) }
         return {
           ...(await diff({ context: createSilentContext(signal), manifest, artifacts, options })),
           id: manifest.id,
@@ -106,7 +108,7 @@ async function selectDiffPoint(catalog: Catalog, source: string, recoveryPoint: 
  * without Temporal.
  */
 async function comparePoints(context: CommandContext, points: [string, string], options: DiffOptions): Promise<void> {
-  const ignored = (options.part && '--part') || (options.mode && '--mode')
+  const ignored = (options.part && '--part') || (options.pattern && '--pattern') || (options.mode && '--mode')
   if (ignored)
     throw errors.inputInvalid(
       `${ignored} cannot be used to compare two recovery points: they are compared as a whole`,

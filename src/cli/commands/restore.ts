@@ -57,7 +57,7 @@ interface OfflineFlags {
 
 type RestoreCommandOptions = Omit<RestoreInput, 'target'> &
   OfflineFlags &
-  Partial<Record<'table' | 'part' | 'role' | 'acceptDifference' | 'target', string[]>> & {
+  Partial<Record<'table' | 'part' | 'pattern' | 'role' | 'acceptDifference' | 'target', string[]>> & {
     time?: string
     offline?: true
   }
@@ -98,9 +98,10 @@ export function addRestoreCommands(program: CliCommand): void {
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option(
       '--part <name>',
-      'restore only this part, such as a file, a collection or a schema; repeatable',
+      'restore only this part, such as a path, a collection or a schema; repeatable',
       collectRepeated,
     )
+    .option('--pattern <glob>', 'restore only the files or keys that match; repeatable', collectRepeated)
     .option('--skip-unrestorable', 'go on without damaged files, or objects that PostgreSQL rejects; list them')
     .option(
       '--accept-difference <table>',
@@ -164,6 +165,7 @@ const refuse = (option: string, problem: string, next = `leave ${option} out`) =
 function buildRequest({
   table: tables,
   part: parts,
+  pattern: patterns,
   role,
   acceptDifference,
   time,
@@ -177,6 +179,7 @@ function buildRequest({
     target: targets.length > 0 ? Object.fromEntries(targets) : undefined,
     tables,
     parts,
+    patterns,
     roles: role && parseNameValuePairs(role, '--role', 'app=staging_app'),
     acceptDifferences: acceptDifference,
   }
@@ -274,7 +277,10 @@ function refuseOfflineConflicts(request: RestoreInput, { format }: OfflineFlags)
     for (const field of fields)
       if (used.has(field)) throw refuse(toCommandOption(field), `cannot be combined with ${other}`)
   }
-  exclude(['parts', 'mode', 'tables', 'target.sequence'], '--offline, which restores the whole recovery point')
+  exclude(
+    ['parts', 'patterns', 'mode', 'tables', 'target.sequence'],
+    '--offline, which restores the whole recovery point',
+  )
   exclude(['reason', 'scenario'], '--offline, which writes no audit record')
   if (request.inPlace) exclude(['into', 'target.endOfLog'], '--offline --in-place')
   else if (!request.server) exclude(['skipUnrestorable', 'jobs'], 'an offline restore into a folder')

@@ -25,6 +25,7 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 import { AS_OF_OPTION, type CommandContext } from '../context.ts'
 import type { CommandOutput } from '../output.ts'
 import { fetchAhead, openWalSpool, pushAhead, type WalSpool } from '../../repository/wal/spool.ts'
+import { STOP_SIGNALS } from '../../util/process/stop-signals.ts'
 
 /** The exit code that PostgreSQL interprets as "the file is not in the archive". */
 const EXIT_NOT_ARCHIVED = 1
@@ -217,8 +218,6 @@ function formatSeries({ form, counts, files, first, last, gaps }: WalArchiveSumm
     }),
   ]
 }
-
-const STOP_SIGNALS = ['SIGINT', 'SIGTERM', 'SIGHUP'] as const
 
 /**
  * Returns a command handler that opens the repository of a WAL archive, runs `use`, and closes the repository. After a

@@ -20,7 +20,7 @@ export const driver = ({ copyTo }: BucketSourceConfig): Driver<BucketSourceConfi
   },
   restore,
   verify,
-  restoreOptions: copyTo ? ['parts'] : ['parts', 'skipUnrestorable'],
+  restoreOptions: copyTo ? ['parts', 'patterns'] : ['parts', 'patterns', 'skipUnrestorable'],
   partsHint: 'keys or prefixes, like invoices/2026/',
   // `copyTo` compares with the index of the previous backup, but its recovery points do not depend on that backup.
   increments: copyTo ? 'native' : 'requested-deltas',

@@ -53,7 +53,7 @@ type InPlaceJob = RestoreJob<BucketSourceConfig>
 type KeyState = { entry: ObjectIndexEntry; listed: ListedObject }
 
 export const inPlace = commitOnce<BucketSourceConfig, undefined>({
-  restoreOptions: ['parts', 'into', 'mode'],
+  restoreOptions: ['parts', 'patterns', 'into', 'mode'],
   identify: identifyDestination,
   check: checkDestination,
   diff: (job) => withBucket(job, job, (bucket) => compareWithListing(job, bucket)),
@@ -67,7 +67,7 @@ export const inPlace = commitOnce<BucketSourceConfig, undefined>({
   async stage(job) {
     const { config, manifest, options } = job
     const destination = resolveDestination(config, options)
-    const requested = createRequestedKeys(options.parts)
+    const requested = createRequestedKeys(options)
     async function* requestedEntries() {
       for await (const entry of streamIndex(job)) {
         if (!requested.matches(entry.key)) continue
@@ -114,8 +114,8 @@ async function compareWithListing(job: BucketRestoreJob, bucket: BucketClient): 
   const wasSelected = recordedSelection(job.manifest)
   // Matches are tracked separately, because a requested key must exist in the recovery point. A match in the live
   // bucket does not count.
-  const inIndex = createRequestedKeys(options.parts)
-  const inBucket = createRequestedKeys(options.parts)
+  const inIndex = createRequestedKeys(options)
+  const inBucket = createRequestedKeys(options)
   const target = `the live bucket ${config.bucket} (only keys, sizes and ETags were compared, not metadata and tags)`
   const diff: RestoreDiff = { target, added: 0, changed: 0, removed: 0, same: 0, changes: [] }
   for await (const { key, entry, listed } of joinByKey<KeyState>({

@@ -11,6 +11,7 @@ import type { BucketSourceConfig } from './config.ts'
 import { listDestination } from './listing.ts'
 import type { BucketRestoreJob } from './object-index.ts'
 import { createRestoreFilter } from './selection.ts'
+import { selectsParts } from '../../driver-kit/requested-paths.ts'
 
 interface BucketDestination extends Required<BucketLocation> {
   mode: NonNullable<DriverRestoreOptions['mode']>
@@ -22,10 +23,10 @@ interface BucketDestination extends Required<BucketLocation> {
  */
 export function resolveDestination(
   config: BucketSourceConfig,
-  { into, mode, parts }: DriverRestoreOptions,
+  { into, mode, ...options }: DriverRestoreOptions,
 ): BucketDestination {
   // A partial restore keeps the other objects, and a full restore deletes them.
-  if (into === undefined) return { config, keyPrefix: '', mode: mode ?? (parts ? 'upsert' : 'replace') }
+  if (into === undefined) return { config, keyPrefix: '', mode: mode ?? (selectsParts(options) ? 'upsert' : 'replace') }
   const [bucket = '', ...rest] = into.split('/')
   if (bucket.length < 3)
     throw errors.inputInvalid(`Cannot restore into ${JSON.stringify(into)}: it is not the name of a bucket`, {

@@ -50,7 +50,7 @@ async function writeObjectFiles(
 ): Promise<Pick<RestoreOutput, 'bytes' | 'warnings'>> {
   const { dir } = job
   // The local index lists only the requested objects. It is the only record of their metadata and tags.
-  const requested = createRequestedKeys(job.options.parts)
+  const requested = createRequestedKeys(job.options)
   const segments = job.manifest.artifacts.filter(({ role }) => role === 'objects')
   const isDamaged = job.options.skipUnrestorable ? await scanForDamage(job.artifacts, segments) : undefined
   const skipped: string[] = []

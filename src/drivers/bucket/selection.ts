@@ -2,11 +2,12 @@
 import picomatch from 'picomatch'
 import { excludedBy, type OmissionCollector } from '../../core/points/omissions.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
-import { errors } from '../../core/errors.ts'
+import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
 import { createOwnKeyTest, NO_OWN_STORAGE, OWN_STORAGE } from '../../driver-kit/own-storage.ts'
 import type { BucketJob, BucketLocation } from './client.ts'
 import type { BucketSourceConfig } from './config.ts'
 import type { BucketRestoreJob } from './object-index.ts'
+import { type PathRequest, selectsParts, trackRequestedPaths } from '../../driver-kit/requested-paths.ts'
 
 // Keys may contain newlines and leading dots.
 const OPTIONS = { dot: true, flags: 's', nonegate: true } as const
@@ -75,36 +76,38 @@ export function recordingSelection(job: SelectionJob, omissions: OmissionCollect
 }
 
 /**
- * Returns a filter for keys that both the source configuration and the requested `parts` select, except for a
+ * Returns a filter for keys that both the source configuration and the request select, except for a
  * repository in `destination`.
  */
 export function createRestoreFilter(job: BucketRestoreJob, destination: Required<BucketLocation>): KeyFilter {
   const isSelected = compileSettings(job.config)
   const isOwn = createOwnKeyTest(job.ownStorage ?? NO_OWN_STORAGE, destination.config.bucket)
-  const requested = createRequestedKeys(job.options.parts)
+  const requested = createRequestedKeys(job.options)
   return (key) => isSelected(key) && requested.matches(key) && !isOwn(destination.keyPrefix + key)
 }
 
 /**
- * Creates a matcher for the key patterns that a restore requests in `parts`. If `parts` is undefined, every key
- * matches.
+ * Creates a matcher for the keys that a restore asks for: whole keys and prefixes in `parts`, and globs in `patterns`.
+ * Without both, every key matches.
  */
-export function createRequestedKeys(parts: readonly string[] | undefined) {
-  const patterns = (parts ?? []).map((text) => ({ text, matches: compilePattern(text), hasMatched: false }))
+export function createRequestedKeys(options: DriverRestoreOptions) {
+  const { parts = [], patterns = [] } = options
+  const requests: PathRequest[] = [
+    ...parts.map((text) => ({
+      text,
+      literal: text,
+      matches: (key: string) => (text.endsWith('/') ? key.startsWith(text) : key === text),
+    })),
+    ...patterns.map((text) => ({ text, matches: compilePattern(text) })),
+  ]
+  const advice = 'give --part a whole key or a prefix that ends in "/", or use --pattern for a glob'
+  const { add, requireAll } = trackRequestedPaths(requests, advice)
   return {
     matches(key: string): boolean {
-      const matching = patterns.filter(({ matches }) => matches(key))
-      for (const pattern of matching) pattern.hasMatched = true
-      return parts === undefined || matching.length > 0
+      add(key)
+      return !selectsParts(options) || requests.some(({ matches }) => matches(key))
     },
-    /** Throws NOT_FOUND if a requested pattern matched none of the keys that were passed to `matches`. */
-    requireAll() {
-      const missing = patterns.filter(({ hasMatched }) => !hasMatched).map(({ text }) => text)
-      if (missing.length === 0) return
-      throw errors.notFound(`no key in the recovery point matches ${missing.join(', ')}`, {
-        object: missing[0],
-        next: 'use whole keys, prefixes that end in "/", or globs like photos/**/*.jpg',
-      })
-    },
+    /** Throws NOT_FOUND if a request matched none of the keys that were passed to `matches`. */
+    requireAll,
   }
 }

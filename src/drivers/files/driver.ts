@@ -15,7 +15,7 @@ export const driver: Driver<FilesSourceConfig> = {
   restore,
   verify,
   increments: 'deltas',
-  restoreOptions: ['parts', 'into', 'skipUnrestorable'],
+  restoreOptions: ['parts', 'patterns', 'into', 'skipUnrestorable'],
   partsHint: 'files or folders, like etc/nginx',
   inPlace,
   programs: ({ git, gpg }) => [

@@ -23,8 +23,17 @@ import { END_OF_ARCHIVE, formatMember, replaceOwner, tarExtractCommand } from '.
 import type { FilesSourceConfig } from './config.ts'
 import { readDecrypted } from './gpg.ts'
 import type { OwnerMapping } from './owners.ts'
-import { type BytePath, compilePatterns, formatPath, listAncestors, matchPathOrAncestor, toFsPath } from './paths.ts'
+import {
+  type BytePath,
+  createRequestTest,
+  formatPath,
+  listAncestors,
+  listPathRequests,
+  toFsPath,
+  toText,
+} from './paths.ts'
 import { digestIndex, entryFromMember, readEntries, type TreeEntry } from './tree-index.ts'
+import { selectsParts, trackRequestedPaths } from '../../driver-kit/requested-paths.ts'
 
 /** A job that reads a recovery point of files. */
 export type TreeReadJob = Omit<RestoreJob<FilesSourceConfig>, 'dir'> & {
@@ -258,31 +267,27 @@ export interface RequestedPaths {
   linkTargets: ReadonlySet<BytePath>
 }
 
-/** Resolves the requested patterns against the index. Throws NOT_FOUND if a pattern matches no path. */
+/** Resolves the requested paths and patterns against the index. Throws NOT_FOUND if any of them matches nothing. */
 export async function resolveRequestedPaths(
-  { options: { parts }, lostPaths }: TreeReadJob,
+  { options, lostPaths }: TreeReadJob,
   index: () => AsyncIterable<TreeEntry>,
 ): Promise<RequestedPaths> {
   const isLost = (path: BytePath) => lostPaths?.has(path) ?? false
-  if (parts === undefined && !lostPaths?.size)
+  if (!selectsParts(options) && !lostPaths?.size)
     return { isRequested: () => true, isExtracted: () => true, isLost, isWhole: true, linkTargets: new Set() }
-  const patterns = compilePatterns(parts ?? ['*'])
-  let unmatched = (parts ?? []).map((text) => ({ text, pattern: compilePatterns([text]) }))
+  const isSelected = createRequestTest(options)
+  const advice = 'give --part a path from the root of the source, or use --pattern for a glob or a name at any depth'
+  const tracker = trackRequestedPaths(listPathRequests(options), advice)
   const folders = new Set<BytePath>()
   const linkTargets = new Set<BytePath>()
-  const isRequested = (path: BytePath) => !isLost(path) && matchPathOrAncestor(patterns, path) !== undefined
+  const isRequested = (path: BytePath) => !isLost(path) && isSelected(path)
   for await (const { path, type, target } of index()) {
-    unmatched = unmatched.filter(({ pattern }) => matchPathOrAncestor(pattern, path) === undefined)
+    tracker.add(toText(path))
     if (!isRequested(path)) continue
     for (const folder of listAncestors(path)) folders.add(folder)
     if (type === 'hard link' && target !== undefined && !isRequested(target)) linkTargets.add(target)
   }
-  const missing = unmatched.map(({ text }) => text)
-  if (missing.length > 0)
-    throw errors.notFound(`nothing in the recovery point matches ${missing.join(', ')}`, {
-      object: missing[0],
-      next: 'give a file name, or a path relative to the root of the source',
-    })
+  tracker.requireAll()
   return {
     isRequested,
     isLost,

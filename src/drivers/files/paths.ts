@@ -4,7 +4,10 @@
  * File names need not be valid UTF-8, so the driver keeps them as Latin-1 strings, which are lossless and sort in byte
  * order. Messages and patterns use UTF-8.
  */
+import { posix } from 'node:path'
 import picomatch from 'picomatch'
+import type { DriverRestoreOptions } from '../../driver-kit/job.ts'
+import { type PathRequest, selectsParts } from '../../driver-kit/requested-paths.ts'
 
 /**
  * A file path relative to the source directory, as a Latin-1 string with one character per byte. The source directory
@@ -108,6 +111,32 @@ export function matchPathOrAncestor(patterns: PathPatterns, path: BytePath): str
     if (found !== undefined) return found
   }
   return undefined
+}
+
+/**
+ * Returns the paths and patterns that a restore asks for. Each selects what it names, and the contents if that is a
+ * folder. They test paths as text.
+ */
+export function listPathRequests({ parts = [], patterns = [] }: DriverRestoreOptions): PathRequest[] {
+  const paths = parts.map((text) => {
+    const literal = posix
+      .normalize(text)
+      .replace(/^\/+|\/+$/g, '')
+      .replace(/^\.$/, '')
+    return { text, literal, matches: (path: string) => isWithin(path, literal) }
+  })
+  const globs = patterns.map((text) => {
+    const compiled = compilePatterns([text])
+    return { text, matches: (path: string) => matchPathOrAncestor(compiled, fromText(path)) !== undefined }
+  })
+  return [...paths, ...globs]
+}
+
+/** Returns a test for the paths that a restore asks for. Without `parts` and `patterns`, these are all. */
+export function createRequestTest(options: DriverRestoreOptions): (path: BytePath) => boolean {
+  const requests = listPathRequests(options)
+  const isAll = !selectsParts(options)
+  return (path) => path !== '.' && (isAll || requests.some(({ matches }) => matches(toText(path))))
 }
 
 function compilePattern(text: string): {

@@ -13,7 +13,7 @@ import { createComparison, listChanges } from './diff.ts'
 import { extractTree, findLostPaths, getTreePath, requireSpace, streamIndex } from './extract.ts'
 import { openFileSelection } from './own-folders.ts'
 import { describeUnrestoredOwners, type OwnerMapping, resolveOwners } from './owners.ts'
-import { compilePatterns, formatPath, isWithin, matchPathOrAncestor } from './paths.ts'
+import { createRequestTest, formatPath, isWithin } from './paths.ts'
 import { type FileSelection, SELECT_ALL } from './selection.ts'
 import { identifyDestination, inspectDestination, removeEmptyKeptDir, removeStagingDir, stageTree } from './staging.ts'
 import { commitStagedTree, requireEmpty, resolveMode } from './swap.ts'
@@ -26,8 +26,7 @@ export async function restore(request: RestoreJob<FilesSourceConfig>): Promise<R
   const job = { ...request, lostPaths: request.options.skipUnrestorable ? await findLostPaths(request) : undefined }
   const { config, dir, manifest } = job
   const { into } = job.options
-  const patterns = compilePatterns(job.options.parts ?? ['*'])
-  const skipped = [...(job.lostPaths ?? [])].filter((path) => matchPathOrAncestor(patterns, path) !== undefined)
+  const skipped = [...(job.lostPaths ?? [])].filter(createRequestTest(job.options))
   const warnings = await reportSkippedItems(dir, skipped.map(formatPath))
   const owners = await resolveOwners(job)
   const notes = await describeUnrestoredOwners(job)
@@ -96,7 +95,7 @@ async function restoreInto(job: RestoreJob<FilesSourceConfig>, into: string, own
  * files into place.
  */
 export const inPlace: InPlace<FilesSourceConfig, string> = {
-  restoreOptions: ['parts', 'mode'],
+  restoreOptions: ['parts', 'patterns', 'mode'],
   identify: async ({ config }) => identifyDestination(await inspectDestination(config.root)),
   async check(job) {
     await openLiveSelection(job)

@@ -60,6 +60,7 @@ import {
   writeRunMarker,
 } from './staging.ts'
 import type { TreeEntry } from './tree-index.ts'
+import { selectsParts } from '../../driver-kit/requested-paths.ts'
 
 /** A job that restores files over the live directory, with the operator's confirmation. */
 type SwapJob = RestoreJob<FilesSourceConfig> & { confirm: string }
@@ -79,8 +80,8 @@ interface SwapPaths {
  * Returns the restore mode. By default, a full restore removes files that are not in the recovery point, and a partial
  * restore keeps them.
  */
-export const resolveMode = ({ mode, parts }: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' =>
-  mode ?? (parts ? 'upsert' : 'replace')
+export const resolveMode = (options: DriverRestoreOptions): 'empty' | 'replace' | 'upsert' =>
+  options.mode ?? (selectsParts(options) ? 'upsert' : 'replace')
 
 /**
  * Moves restored files from their staging directory into the live `folder`, replacing the files that `selection`

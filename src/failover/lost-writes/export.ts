@@ -4,8 +4,7 @@
  * The writes are found in the old primary's own WAL and data, without help from clients. The export runs before the
  * site is rewound.
  */
-import { chmod, mkdtemp, rm } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { chmod, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { parseLsn, parseSegmentTimeline } from '../../core/wal/lsns.ts'
@@ -179,7 +178,7 @@ async function withIsolatedCluster<T>(
 ): Promise<T> {
   await stopInstance({ dataDir })
   await makeStartableAsPrimary({ dataDir })
-  const socketDir = await mkdtemp(join(tmpdir(), 'holdfast-old-'))
+  const socketDir = await createProcessTempDir('old')
   try {
     const settings = await readOnlySettings({ ...site, dataDir })
     await giveToScratchUser(dataDir)

@@ -3,7 +3,6 @@
  * `pg_wal`, which PostgreSQL reads before it ends the recovery. A `restore_command` would not do: PostgreSQL prefers an
  * archived file to its own, even if that is a shorter, padded segment.
  */
-import { randomUUID } from 'node:crypto'
 import { constants, ftruncateSync, linkSync, writeSync } from 'node:fs'
 import { open, readFile, rm } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
@@ -26,6 +25,7 @@ import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { sendSignal } from '../../util/process/procfs.ts'
 import { readLatestTimeline } from '../rebuild/divergence.ts'
 import { listSitePids, querySite, type Site, withSite } from '../site.ts'
+import { listOrphanedTempDirs, nameProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
 
 /** Clients wait for both. A repository that is silent costs only the first. */
 const LISTING_TIMEOUT_MS = 5_000
@@ -88,11 +88,14 @@ async function* copySegments(standby: Site, archive: ArchiveReader, ownEnd: stri
   const { listing, range } = await findWalBeyond(archive, { timeline, lsn: ownEnd })
   const { segmentBytes } = listing
 
+  // A killed attempt leaves its download behind.
+  for (const path of await listOrphanedTempDirs(walDir)) await rm(path, { force: true })
+
   for (let number = segmentNumberAt(parseLsn(ownEnd), segmentBytes); range && number <= range.last.number; number++) {
     const segment = segmentNameInHistory(number, timeline, listing)
     const start = segmentEnd(number - 1, segmentBytes)
     const archivedBytes = Math.min(segmentBytes, Number(range.endLsn - start))
-    const download = join(walDir, `holdfast-${randomUUID()}`)
+    const download = nameProcessTempDir('download', walDir)
     await requireFreeSpace(walDir, MIN_FREE_SEGMENTS * segmentBytes, `fetch ${segment}`)
     try {
       if (!(await archive.fetch(segment, download))) throw new Error(`the archive has lost ${segment}`)

@@ -55,6 +55,15 @@ export function timestampedKey(prefix: string, at: string, attempt = 1): string 
   return `${prefix}${formatKeyTimestamp(new Date(at))}${attempt > 1 ? `-${attempt}` : ''}.json`
 }
 
+/**
+ * Returns the key prefix of the rows that a rebuild exports from an old primary. They may exist nowhere else, so
+ * Holdfast never deletes them.
+ *
+ * @param lsn - The position at which the old primary diverged.
+ */
+export const lostWritesPrefix = (source: string, lsn: string, at: Date): string =>
+  `${sourcePrefix(source)}lost-${lsn.replace('/', '-').toLowerCase()}/${formatKeyTimestamp(at)}/`
+
 export const indexPrefix = `${CATALOG_ROOT}index/`
 /** The audit log only grows, so it is outside `CATALOG_ROOT`, where every listing would have to page through it. */
 export const AUDIT_ROOT = 'holdfast/audit/v1/records/'
@@ -165,6 +174,7 @@ const POINT_ENTRIES: [PointKey['kind'], RegExp][] = [
  */
 const OTHER_KEYS: [prefix: string, pattern: RegExp][] = [
   [SETS_PREFIX, /^\d{8}_\d{6}_[\w-]+\.json$/],
+  [CATALOG_ROOT, /^[\w-]+\/lost-[0-9a-f]+-[0-9a-f]+\/\d{8}T\d{9}Z\/lost\.[^/]+\.(age|zst)$/],
   [indexPrefix, /^\d{12}\.json$/],
   [AUDIT_INDEX_ROOT, /^\w+\/[\w-]+\/\d+\.[\w-]+$/],
   [DELETIONS_ROOT, /^[\w-]+\/[\w-]+(\.json)?\/[0-9a-f]{32}\.json$/],

@@ -1,8 +1,5 @@
 /** The steps that write a recovery point to a server or a folder, for restores that run without Temporal. */
-import { randomUUID } from 'node:crypto'
 import { mkdir, rm } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
-import { join } from 'node:path'
 import type { ServerDestination } from '../../contract/instances.ts'
 import { type RestoreDestination, type RestoreSteps, toServerDestination } from '../../contract/restore-sequence.ts'
 import { amendError, errors, hasErrorCode } from '../../core/errors.ts'
@@ -20,6 +17,7 @@ import { openSource, type Source } from '../../drivers/source.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
 import { restoreCluster, type OfflinePoint } from './pgbackrest-cluster.ts'
 import { loadDriver } from '../../drivers/registry.ts'
+import { nameProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
 
 /** A selected recovery point, ready to be read. */
 export interface OpenedPoint extends OfflinePoint {
@@ -43,8 +41,6 @@ export interface DestinationSteps
   extends Pick<RestoreSteps<OpenedPoint, WrittenData, WrittenData>, 'check' | 'stage' | 'commit' | 'rollBack'> {
   destination: RestoreDestination
 }
-
-const nameScratchDir = (): string => join(tmpdir(), `holdfast-offline-${randomUUID()}`)
 
 /** A database on a PostgreSQL server, and the options of its restore. */
 export interface ServerRequest
@@ -82,7 +78,7 @@ export async function createServerSteps({
   })
   const inPlace = openSource(await loadDriver(config), { source, config, connection, secret: resolveSecret })
     .inPlace as NonNullable<Source['inPlace']>
-  const dir = nameScratchDir()
+  const dir = nameProcessTempDir('offline')
   let confirm = given ?? ''
   let name = ''
   return {
@@ -127,7 +123,7 @@ export async function createServerSteps({
  * partial data.
  */
 export function createDriverFolderSteps(driver: Source, path: string): DestinationSteps {
-  const dir = nameScratchDir()
+  const dir = nameProcessTempDir('offline')
   return {
     destination: { kind: 'folder', path },
     async stage({ context, manifest, artifacts }) {

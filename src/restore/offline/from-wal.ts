@@ -1,6 +1,4 @@
 /** Lets an offline restore of a database use the WAL of its server, by the same rules as the workflow. */
-import { randomBytes } from 'node:crypto'
-import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { viewConfigAsOf } from '../../config/as-of.ts'
 import { parseConfig } from '../../config/load.ts'
@@ -38,6 +36,7 @@ import { createRoutePlanner, probeDatabase, type WalRecoveryContext, warnIfUnlin
 import { createTemporaryRepository, type TemporaryRepository } from '../wal/temporary-repository.ts'
 import type { OpenedPoint } from './destinations.ts'
 import { isRepositoryUrl, type OfflineAccess, type OfflineRepositories } from './repositories.ts'
+import { nameProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
 
 /**
  * Returns the configuration with which the WAL of a source is read, if that is needed. With the URL of a repository,
@@ -95,12 +94,13 @@ export async function withReplayJob<T>(
   plan: ReplayPlan,
   use: (job: ReplayJob, repository: TemporaryRepository) => Promise<T>,
 ): Promise<T> {
-  const root = getSourceConfig(context.config, plan.base.source).scratchDir ?? tmpdir()
-  const job = { ...context, dir: join(root, `holdfast-replay-${randomBytes(4).toString('hex')}`) }
+  const root = getSourceConfig(context.config, plan.base.source).scratchDir
+  const job = { ...context, dir: nameProcessTempDir('replay', root) }
+  const dumps = nameProcessTempDir('dumps', root)
   try {
-    return await use(job, await createTemporaryRepository(`${job.dir}d`))
+    return await use(job, await createTemporaryRepository(dumps))
   } finally {
-    await removeServer(job, plan).finally(() => removeMarkedDir(`${job.dir}d`))
+    await removeServer(job, plan).finally(() => removeMarkedDir(dumps))
   }
 }
 

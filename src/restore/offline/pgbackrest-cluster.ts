@@ -2,8 +2,7 @@
  * Restores a pgBackRest backup on a host without Holdfast configuration, using only the manifest, and generates the
  * commands that start the cluster.
  */
-import { appendFile, mkdir, readFile, writeFile, mkdtemp, rm } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { appendFile, mkdir, readFile, writeFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { HoldfastError } from '../../core/errors.ts'
 import { CONFIGURATION } from '../../drivers/postgres-physical/external-configuration.ts'
@@ -34,6 +33,7 @@ import { findBinDir } from '../../postgres/programs.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 import type { ArtifactSource } from '../../repository/stream/artifact-source.ts'
 import type { WalReader } from '../source-repositories.ts'
+import { createProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
 
 /** A recovery point that is read without a worker. */
 export interface OfflinePoint {
@@ -61,7 +61,7 @@ async function openRecordedStanza({ manifest, artifacts, settings, asOf }: Offli
  */
 export function openRecordedWal(point: OfflinePoint): WalReader {
   async function withStanza<T>(use: (stanza: Stanza) => Promise<T>): Promise<T> {
-    const dir = await mkdtemp(join(tmpdir(), 'holdfast-offline-'))
+    const dir = await createProcessTempDir('offline')
     try {
       await giveToPostgres(dir)
       return await use((await openRecordedStanza(point, dir)).stanza)

@@ -36,6 +36,7 @@ import {
   openOfflineRepositories,
 } from './repositories.ts'
 import { chooseOfflinePoint, restoreDirectly, restoreFromAnyCopy } from './restore.ts'
+import { removeOrphanedDirs } from '../../driver-kit/orphaned-dirs.ts'
 
 /**
  * The settings of an offline restore that a worker would take from its configuration. The keys default to the
@@ -83,6 +84,9 @@ export async function restoreOffline(request: RestoreInput, options: OfflineOpti
       next: 'add --into with a new folder, or with the database for --server',
     })
   await readKeyFile('identity', access.identityFile)
+
+  // The machine of an offline restore may have no worker that removes what a killed restore has left.
+  await removeOrphanedDirs(Object.values(access.config?.sources ?? {}))
 
   // A replay can take hours, and is of no use if its result cannot be loaded.
   if (database) await queryValue(database.connection, 'select')

@@ -1,7 +1,5 @@
 /** Searches the WAL of a source for the mistake in some tables. Restores, `point history` and the page all use it. */
-import { randomUUID } from 'node:crypto'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
 import { getSourceConfig, listSourceRepositories } from '../../config/lookup.ts'
 import type { TableTransactions, UndoCandidate, WalSearch } from '../../contract/undo.ts'
 import { errors, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
@@ -12,7 +10,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest, PointSummary } from '../../core/records/schemas.ts'
 import type { TableFiles } from '../../core/records/table-activity.ts'
 import type { WalRecordReader } from '../../driver-kit/capabilities.ts'
-import { removeAbandonedDirs, removeMarkedDir } from '../../driver-kit/scratch-dir.ts'
+import { removeMarkedDir } from '../../driver-kit/scratch-dir.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { readHistory } from '../../monitoring/status/read-history.ts'
 import { withLiveSession } from '../../postgres/restore/restore-sessions.ts'
@@ -26,6 +24,8 @@ import { probeDatabase, type WalRecoveryContext } from '../wal/plan-replay.ts'
 import { type FoundCandidates, findCandidates } from './find-candidates.ts'
 import { isLossBeyondSearch, markRepairs, proposeCandidates } from './propose-candidates.ts'
 import { readLiveCatalog, SearchedTables } from './searched-tables.ts'
+import { nameProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
+import { removeOrphanedDirs } from '../../driver-kit/orphaned-dirs.ts'
 
 /** A search reads at least `min` bytes. It continues up to `max` while it has nothing to propose. */
 export const SEARCH_BYTES = { min: 1024 ** 3, max: 8 * 1024 ** 3 }
@@ -142,8 +142,6 @@ async function probeCatalog(job: ReplayJob, source: string, window: HistoryWindo
 const getTableFiles = ({ consistency: { tableFiles, counters } }: Manifest): TableFiles =>
   tableFiles ?? Object.fromEntries(Object.entries(counters?.tables ?? {}).map(([name, [oid]]) => [name, [oid, oid, 0]]))
 
-const TEMPORARY_PREFIX = 'holdfast-search-'
-
 /** Searches the stored WAL for one table, outside a workflow. Returns undefined if the source has no WAL. */
 export async function listTableTransactions(
   context: WalRecoveryContext & DriverContext,
@@ -157,9 +155,9 @@ export async function listTableTransactions(
   const { host, scratchDir } = context.config.sources[walSource] ?? {}
   const isLocal = scratchDir !== undefined && (host === undefined || (await pathExists(scratchDir)))
   const root = settings.scratchDir ?? (isLocal ? scratchDir : tmpdir())
-  const dir = join(root, TEMPORARY_PREFIX + randomUUID())
+  const dir = nameProcessTempDir('search', root)
   try {
-    await removeAbandonedDirs(root, TEMPORARY_PREFIX)
+    await removeOrphanedDirs([{ scratchDir: root }])
     const { search, proposed } = await searchWal({ ...context, dir }, await readHistory(context, query.source), query)
     return { ...search, proposed: proposed.find(({ table }) => table)?.xid }
   } catch (error) {

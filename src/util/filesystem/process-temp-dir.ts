@@ -1,28 +1,35 @@
-/** Temporary directories that only one process uses. If that process is killed, the next worker removes them. */
+/**
+ * Temporary directories that only one process uses. Their names identify that process, so that they can be removed after
+ * it was killed. Never put a result there.
+ */
+import { hash, randomBytes } from 'node:crypto'
 import { statSync } from 'node:fs'
-import { mkdtemp, readdir, rm } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { mkdir, readdir } from 'node:fs/promises'
+import { hostname, tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { hasErrnoCode } from '../../core/errors.ts'
 
-/** Containers can share a temporary folder, and a process ID has a meaning only in its own namespace. */
-const getNamespace = (): number => statSync('/proc/self/ns/pid').ino
+/** Containers and hosts can share a folder, and a process ID has a meaning only in its own namespace. */
+const getNamespace = (): string => hash('sha256', `${hostname()} ${statSync('/proc/self/ns/pid').ino}`).slice(0, 8)
 
-/**
- * Creates a private directory in the system's temporary folder. `purpose` is one lower-case word. The caller removes
- * the directory.
- */
-export const createProcessTempDir = (purpose: string): Promise<string> =>
-  mkdtemp(join(tmpdir(), `holdfast-${purpose}-${getNamespace()}-${process.pid}-`))
+/** Returns a new path for a directory of this process in `root`. `purpose` is one lower-case word. */
+export const nameProcessTempDir = (purpose: string, root = tmpdir()): string =>
+  join(root, `holdfast-${purpose}-${getNamespace()}-${process.pid}-${randomBytes(3).toString('hex')}`)
 
-/** Removes the directories of {@link createProcessTempDir} whose process has ended. Never throws. */
-export async function removeOrphanedTempDirs(): Promise<void> {
-  for (const name of await readdir(tmpdir()).catch(() => [])) {
-    const [, namespace, pid] = /^holdfast-[a-z]+-(\d+)-(\d+)-\w{6}$/.exec(name) ?? []
-    // The directory of another user cannot be removed.
-    if (pid && Number(namespace) === getNamespace() && !isRunning(Number(pid)))
-      await rm(join(tmpdir(), name), { recursive: true, force: true }).catch(() => {})
-  }
+/** Creates a private directory with the path of {@link nameProcessTempDir}. The caller removes the directory. */
+export async function createProcessTempDir(purpose: string, root?: string): Promise<string> {
+  const dir = nameProcessTempDir(purpose, root)
+  await mkdir(dir, { mode: 0o700 })
+  return dir
+}
+
+/** Lists the paths of {@link nameProcessTempDir} in `root` whose process has ended. Never throws. */
+export async function listOrphanedTempDirs(root: string): Promise<string[]> {
+  const own = getNamespace()
+  return (await readdir(root).catch(() => [])).flatMap((name) => {
+    const [, namespace, pid] = /^holdfast-[a-z]+-(\w{8})-(\d+)-\w{6}$/.exec(name) ?? []
+    return namespace === own && !isRunning(Number(pid)) ? join(root, name) : []
+  })
 }
 
 /** Signal 0 also finds the processes of other users, which /proc may hide. */

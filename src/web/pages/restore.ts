@@ -54,6 +54,7 @@ interface RestorePageData {
    * restore parts.
    */
   partsHint?: string
+  hasPatterns?: boolean
   /** True if the driver can leave out damaged files or rejected objects. */
   canSkip?: boolean
   /** Set if individual tables can be restored and then copied into the live database. */
@@ -133,7 +134,8 @@ async function readDriverChoices(context: WebContext, source: string): Promise<P
   const partsHint = driver.restoreOptions?.includes('parts') ? (driver.partsHint ?? 'names of its parts') : undefined
   const { windows, problem } = await readHistory(context, source)
   const canSkip = driver.restoreOptions?.includes('skipUnrestorable')
-  return { partsHint, canSkip, windows, windowProblem: problem }
+  const hasPatterns = driver.restoreOptions?.includes('patterns')
+  return { partsHint, hasPatterns, canSkip, windows, windowProblem: problem }
 }
 
 const canRestore = ({ person }: FormContext): boolean => hasRole(person, roleToStart('restore'))
@@ -309,6 +311,9 @@ function renderForm(data: RestorePageData, context: FormContext): string {
     partsHint && !isPointInTime
       ? inputField('parts[]', 'Parts', { hint: `Optional: ${partsHint}, separated by commas.` })
       : '',
+    data.hasPatterns && !isPointInTime
+      ? inputField('patterns[]', 'Patterns', { hint: 'Optional: globs like **/*.jpg, separated by commas.' })
+      : '',
     data.canSkip && !isPointInTime
       ? checkbox('skipUnrestorable', 'Go on without the items that cannot be restored, and list them')
       : '',
@@ -345,11 +350,13 @@ export function applyRestoreScope({ scope, ...input }: Record<string, unknown>):
     server,
     into,
     parts,
+    patterns,
     ...shared
   } = input
   if (scope === 'server') return { ...shared, server, into, skipUnrestorable }
-  if (scope === 'in-place') return { ...shared, parts, inPlace: true, credentials, safetyBackup, skipUnrestorable }
-  if (scope !== 'tables') return { ...shared, parts, skipUnrestorable }
+  if (scope === 'in-place')
+    return { ...shared, parts, patterns, inPlace: true, credentials, safetyBackup, skipUnrestorable }
+  if (scope !== 'tables') return { ...shared, parts, patterns, skipUnrestorable }
   if (tables === undefined)
     throw errors.inputInvalid('No table is selected', { object: 'tables', next: 'go back and select a table' })
   return {

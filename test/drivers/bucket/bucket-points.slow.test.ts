@@ -356,7 +356,8 @@ describe('a diff', () => {
     ])
     expect((await runDiff({ mode: 'upsert' })).found).toMatchObject({ removed: 0, added: 1, changed: 2 })
     expect((await runDiff({ parts: ['photos/'], mode: 'replace' })).found).toMatchObject({ removed: 1 })
-    for (const part of ['nowhere/', 'photos/added.jpg'])
+    expect((await runDiff({ patterns: ['photos/*.bin'] })).lines).toEqual(['+ photos/large.bin'])
+    for (const part of ['nowhere/', 'photos/added.jpg', 'photos/*.bin'])
       await expect(runDiff({ parts: [part] })).rejects.toMatchObject({ code: 'NOT_FOUND', object: part })
   })
 

@@ -119,8 +119,8 @@ describe('a restore in place', () => {
     await put('was-file/now-folder')
     await rm(join(root, 'was-folder'), { recursive: true })
     await put('was-folder', 'now a file')
-    const parts = ['deep/in/b', 'c', 'was-*']
-    const { keptAs = '' } = await (await restoreOver(manifest, { parts })).swap()
+    const options = { parts: ['deep/in/b'], patterns: ['c', 'was-*'] }
+    const { keptAs = '' } = await (await restoreOver(manifest, options)).swap()
     expect(await Promise.all(['a', 'deep/in/b', 'deep/in/c', 'was-file', 'was-folder/x'].map(text))).toEqual([
       'changed',
       'deep/in/b',
@@ -269,6 +269,20 @@ describe('a diff', () => {
     })
     expect(await describeTree(root)).toBe(before)
     expect(await siblingsOfRoot()).toEqual([])
+  })
+
+  it('takes a part as a literal path, and names similar paths if the backup lacks it', async () => {
+    const names = ['[abc].txt', 'a.txt', 'page.tsx', 'app/page.tsx', 'app/[id]/route.ts']
+    for (const name of names) await put(name)
+    const manifest = await take()
+    for (const name of names) await put(name, 'edited')
+
+    await (await restoreOver(manifest, { parts: ['[abc].txt', './page.tsx', 'app/[id]/'] })).swap()
+    expect(await Promise.all(names.map(text))).toEqual([names[0], 'edited', names[2], 'edited', names[4]])
+    await expect(diff(manifest, { parts: ['route.ts', 'app/pgae.tsx'] })).rejects.toMatchObject({
+      code: 'NOT_FOUND',
+      next: expect.stringMatching(/^similar names are app\/\[id\]\/route.ts, app\/page.tsx\. .*--pattern/),
+    })
   })
 
   it('compares only the selected paths, and reports removals only in mode replace', async () => {

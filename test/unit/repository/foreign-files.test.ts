@@ -7,7 +7,7 @@ import type { Config } from '../../../src/config/schema.ts'
 import { createDoctorRecorder } from '../../../src/monitoring/doctor/report.ts'
 import { checkRepositories } from '../../../src/monitoring/doctor/repositories-and-temporal.ts'
 import { createCatalog } from '../../../src/repository/catalog/catalog.ts'
-import { manifestKey, pointPrefix } from '../../../src/repository/catalog/layout.ts'
+import { lostWritesPrefix, manifestKey, pointPrefix } from '../../../src/repository/catalog/layout.ts'
 import { findForeignFiles, isForeignKey } from '../../../src/repository/foreign-files.ts'
 import { createFolderStore } from '../../../src/repository/stores/folder/store.ts'
 import type { Store } from '../../../src/repository/stores/store.ts'
@@ -122,4 +122,10 @@ it('takes no file of the frozen repositories for a foreign one', async () => {
         count: 0,
         keys: [],
       })
+})
+
+it('knows the rows that a rebuild has exported from an old primary', async () => {
+  const prefix = lostWritesPrefix('orders', '1/A0B1C2D8', new Date())
+  expect(isForeignKey(`${prefix}lost.shop.public.order%20lines.csv.zst.age`)).toBe(false)
+  expect(NAMES.filter((name) => !isForeignKey(prefix + name))).toEqual([])
 })

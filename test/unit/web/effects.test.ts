@@ -1,13 +1,14 @@
 /** Tests that the role of a route follows from its effect, and what a search of the WAL needs and leaves behind. */
-import { mkdir, mkdtemp, readdir, rm, utimes } from 'node:fs/promises'
+import { mkdir, mkdtemp, readdir, rm } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
-import { join } from 'node:path'
+import { basename, join } from 'node:path'
 import { afterEach, beforeEach, expect, it } from 'vitest'
 import { openSamplePage, type SamplePage } from '../../../scripts/sample-page.ts'
 import type { Role } from '../../../src/contract/queues-and-roles.ts'
 import { readObject } from '../../../src/repository/stores/store.ts'
 import { catalogOn, keysIn } from '../../support/catalog.ts'
 import { createMemoryStore } from '../../support/memory-store.ts'
+import { nameProcessTempDir } from '../../../src/util/filesystem/process-temp-dir.ts'
 
 const HISTORY = '/sources/shop/tables?table=orders'
 let page: SamplePage
@@ -41,9 +42,11 @@ async function listSearches(): Promise<unknown[]> {
 }
 
 /** Creates what a killed search leaves. The next search removes it from the directory in which it works. */
-async function leaveSearchDir(): Promise<void> {
-  await mkdir(join(scratchDir, 'holdfast-search-old'))
-  await utimes(join(scratchDir, 'holdfast-search-old'), 0, 0)
+async function leaveSearchDir(): Promise<string> {
+  // No process ID is that large on Linux.
+  const name = basename(nameProcessTempDir('search')).replace(`-${process.pid}-`, '-9999999-')
+  await mkdir(join(scratchDir, name))
+  return name
 }
 
 it('does not start with a route that declares no effect', async () => {
@@ -57,11 +60,11 @@ it('does not start with a POST route that claims to only read', async () => {
 })
 
 it('searches the WAL neither for a viewer, nor for another site, nor on a GET', async () => {
-  await leaveSearchDir()
+  const left = await leaveSearchDir()
   expect((await request('viewer', 'POST', HISTORY)).statusCode).toBe(403)
   expect((await request('admin', 'POST', HISTORY, { 'sec-fetch-site': 'cross-site' })).statusCode).toBe(403)
   expect((await request('operator', 'GET', HISTORY)).body).toContain('Search the WAL')
-  expect([await listSearches(), await readdir(scratchDir)]).toEqual([[], ['holdfast-search-old']])
+  expect([await listSearches(), await readdir(scratchDir)]).toEqual([[], [left]])
 })
 
 it('audits the search of an operator, and runs it in the scratch directory', async () => {

@@ -2,8 +2,7 @@
  * Copies WAL to a pgBackRest repository that missed it, because `holdfast pgbackrest archive-push` skips a repository
  * that fails.
  */
-import { mkdtemp, rm } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { plural } from '../../../core/format.ts'
 import { errors, messageOf } from '../../../core/errors.ts'
@@ -17,6 +16,7 @@ import { createPgbackrestClient } from './client.ts'
 import { listPgbackrestRepositories } from './repositories.ts'
 import { openStanza } from './stanza.ts'
 import { fetchFromAny, pushToAll } from './wal-transfer.ts'
+import { createProcessTempDir } from '../../../util/filesystem/process-temp-dir.ts'
 
 /** Opens the repositories of a source, its own first. */
 const openRepositories = (config: PgbackrestConfig) =>
@@ -58,7 +58,7 @@ export async function catchUpWal(
     result.status === 'fulfilled' ? result.value : [],
   )
   const catchUp = async ({ repository, client }: Repository, at: number): Promise<WalCatchUp> => {
-    const dir = await mkdtemp(join(tmpdir(), 'holdfast-catch-up-'))
+    const dir = await createProcessTempDir('catchup')
     let copied = 0
     try {
       await giveToPostgres(dir, config.osUser)

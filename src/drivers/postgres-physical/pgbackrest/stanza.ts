@@ -1,6 +1,5 @@
 /** The operations on one pgBackRest stanza: backups, restores, expiry, and access to its WAL archive. */
-import { mkdtemp, rm, stat } from 'node:fs/promises'
-import { tmpdir } from 'node:os'
+import { rm, stat } from 'node:fs/promises'
 import { join } from 'node:path'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../../core/errors.ts'
@@ -28,6 +27,7 @@ import {
   type StanzaLocation,
 } from './client.ts'
 import { readStanzaSettings } from './config-file.ts'
+import { createProcessTempDir } from '../../../util/filesystem/process-temp-dir.ts'
 
 export type Stanza = ReturnType<typeof openStanza>
 
@@ -305,7 +305,7 @@ function createArchiveMethods({ call, list, info, stanza }: PgbackrestClient, os
     if (wal === undefined) return undefined
     const inferred = inferSegmentBytes(backups.map(({ walStart, lsnStart }) => ({ wal: walStart, lsn: lsnStart })))
     if (inferred !== undefined) return inferred
-    const dir = await mkdtemp(join(tmpdir(), 'holdfast-wal-'))
+    const dir = await createProcessTempDir('wal')
     try {
       await giveToPostgres(dir, osUser)
       return (await archiveGet(wal, join(dir, wal))) ? (await stat(join(dir, wal))).size : undefined
