@@ -95,10 +95,10 @@ describe("an owner's code never runs as a superuser", { timeout: 400_000 }, () =
   })
 
   it('in a revert, which loads the values of two backups', async () => {
+    const before = await backUp()
     await asOwner('update values_to_revert set n = 0')
     await backUp()
-    const preview = await previewRepair(site, 'values_to_revert', dump, '--revert', 'n')
-    expect(preview.text).toContain('copy-back')
+    const preview = await previewRepair(site, 'values_to_revert', before, '--revert', 'n')
     expect(await listMarkedRoles(preview)).not.toContain('postgres')
     await confirmRepair(site, preview)
     expect(await count('values_to_revert where n = id')).toBe(10)
@@ -120,7 +120,8 @@ describe("an owner's code never runs as a superuser", { timeout: 400_000 }, () =
     await asOwner('delete from rows_to_undo where id > 9')
     const preview = await previewRepair(site, 'rows_to_undo')
     expect(await listMarkedRoles(preview)).not.toContain('postgres')
-    await confirmRepair(site, preview)
+    // The unlogged table that refers to it cannot be checked.
+    await confirmRepair(site, preview, 3)
     expect(await count('rows_to_undo')).toBe(11)
   })
 
@@ -177,7 +178,7 @@ describe('a copy-back', { timeout: 400_000 }, () => {
     const { stderr } = await copyBack(restored, 'words')
     expect(stderr).toMatch(new RegExp(`as a superuser.*holdfast restore orders ${id} --table words`, 's'))
     await confirmRepair(site, await previewRepair(site, 'words', id))
-    expect(await count('words')).toBe(1)
+    expect(await site.cluster.query('table words', 'orders')).toEqual([{ word: 'a' }])
     await site.cluster.query('drop table words', 'orders')
     await site.discardInstances('orders')
   })
