@@ -30,6 +30,7 @@ import {
   openLogicalSource,
   repository,
   root,
+  source,
 } from '../../support/logical-cases.ts'
 import { pgEnvironment } from '../../support/session.ts'
 import { storingScripts } from '../../support/script-source.ts'
@@ -60,11 +61,12 @@ async function recordMarkers(action: () => Promise<unknown>): Promise<string[]> 
 const listLogins = () => cluster.query(`select rolname from pg_roles where rolname ~ '^holdfast'`)
 const open = (database: string, more = {}) => driverOf(more, cluster.connection(database))
 const backUp = (database: string, more = {}) => takePoint(open(database, more), repository, nextRequest())
+/** Dumps a database of the source, given by its name, or any other, given by its connection string. */
 async function pgDump(database: string, ...args: string[]): Promise<string> {
   const { stdout } = await run({
     program: join(POSTGRES_BIN, 'pg_dump'),
     args,
-    env: pgEnvironment(cluster.connection(database)),
+    env: pgEnvironment(database.includes('=') ? database : cluster.connection(database)),
   })
   return stdout.replace(/^\\(?:un)?restrict .*$/gm, '')
 }
@@ -133,6 +135,25 @@ describe('a restore in place', () => {
       expect(await listLogins()).toEqual([])
     },
   )
+
+  it('loads a new instance in the same way, with the properties of its database', async () => {
+    await createDatabase(
+      'instance',
+      `${OWNERS}; ${PRIVILEGED}; update pg_event_trigger set evtowner = 'app'::regrole;
+       alter database instance owner to app; alter database instance set holdfast_test.tenant = 'a';
+       alter database instance connection limit 1; revoke connect on database instance from public`,
+    )
+    const [driver, dir] = [open('instance'), join(root, 'instance')]
+    onTestFinished(() => driver.destroy({ dir }))
+    const { target, warnings, notes } = await driver.restore(contextFor(), await backUp('instance'), source(), { dir })
+    expect([target.isUntrusted, warnings]).toEqual([undefined, undefined])
+    expect(notes).toContainEqual(expect.stringContaining('instead of their owners: public.superusers_view.'))
+
+    const log = await readFile(join(dir, 'data.log'), 'utf8')
+    expect(new Set(log.match(/(?<=LOG: {2}marker: ).*/g))).toEqual(new Set(['holdfast_load, own session']))
+    expect(await pgDump(target.connection, '--create')).toBe(await pgDump('instance', '--create'))
+    expect(await queryRows(target.connection, `select from pg_roles where rolname ~ '^holdfast'`)).toEqual([])
+  })
 
   it.each([
     ['postgres', 'table'],
