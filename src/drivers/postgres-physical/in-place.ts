@@ -88,6 +88,7 @@ import {
 import { diagnoseStart, requireStartable } from './trial-start.ts'
 import { verify } from './verify.ts'
 import { listLostHosts, listMemberSlots } from '../../postgres/patroni/api.ts'
+import { describeSkippedChecks } from '../../core/points/verification-failures.ts'
 
 type InPlaceJob = RestoreJob<PhysicalSourceConfig>
 
@@ -213,7 +214,7 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
       const backup = await engine.openBackup(job, true)
       const restored = await restoreAndReplay({ ...job, dir, stopAt: target.stagingTarget }, backup)
       const { dataDir: path, workDir } = restored.dirs
-      await requireVerified(job, restored.target)
+      const checkNotes = await requireVerified(job, restored.target)
       const needsHold = await inspectSubscriptions(
         { ...restored.target, dataDir: path },
         target.liveRecovery && job.connection,
@@ -258,7 +259,7 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
         links,
         holdsSubscriptions,
         isServerLocal,
-        notes: [...fileNotes, ...notes],
+        notes: [...checkNotes, ...fileNotes, ...notes],
         warnings: [...restored.stopWarnings, ...toWarnings('not-checked', ...warnings)],
         earlyEnd: restored.stoppedEarly && { dataTime: restored.stoppedAt.time ?? job.manifest.consistency.time },
       }
@@ -273,15 +274,17 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
   }
 }
 
-async function requireVerified(job: InPlaceJob, instance: RestoredInstance): Promise<void> {
+/** Checks the staged cluster, and returns a note for each check that was skipped. */
+async function requireVerified(job: InPlaceJob, instance: RestoredInstance): Promise<string[]> {
   const { source, id } = job.manifest
   const checks = job.config.verify.checks.map(({ name, sql }) => ({ name: name ?? sql, sql }))
-  const results = await verify({ ...job, instance, dir: instance.dir, depth: 'restore', checks })
+  const results = await verify({ ...job, instance, dir: instance.dir, depth: 'restore', checks }, { isTrusted: true })
   requireChecksPassed(
     job.manifest,
     results,
     `holdfast verify ${source} ${id} --depth full; if that fails, use another recovery point`,
   )
+  return describeSkippedChecks(results)
 }
 
 async function commit(

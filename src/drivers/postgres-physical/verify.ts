@@ -40,8 +40,10 @@ type PhysicalVerifyJob = VerifyJob<PhysicalSourceConfig>
  * Verifies a restored cluster. Checks the replay position and the contents, and runs the user's queries, while replay
  * is paused. At depth `full`, also promotes the instance and runs pg_amcheck and pg_visibility, plus pg_checksums if
  * checksums are enabled.
+ *
+ * @param options - `isTrusted` is true if the cluster will replace the live one.
  */
-export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[]> {
+export async function verify(job: PhysicalVerifyJob, { isTrusted = false } = {}): Promise<VerificationCheck[]> {
   const { connection } = job.instance
   const binDir = await resolveServerBinDir(job)
   const collations = await withClient(connection, {}, checkCollations)
@@ -58,7 +60,7 @@ export async function verify(job: PhysicalVerifyJob): Promise<VerificationCheck[
     ...(await checkReplayPosition(job)),
     ...(await checkInvalidDatabases(connection, job.instance.kind === 'new-instance')),
     ...(await checkContents(job, binDir)),
-    ...(await probeClusterExtensions(await toSuperuserConnection(connection), { signal: job.signal })),
+    ...(await probeClusterExtensions(await toSuperuserConnection(connection), { signal: job.signal, isTrusted })),
     ...(await runUserChecks(connection, job.checks, job.signal)),
   ]
   // These checks must run last, because pg_amcheck installs an extension and pg_checksums needs a stopped server.

@@ -13,7 +13,7 @@ import { queryColumn, queryRows, withDatabase } from '../connection/client.ts'
 import { FIRST_USER_OID } from '../restore/dependencies.ts'
 import { listRoles, mapRoles } from '../sql/role-mapping.ts'
 import { quoteIdentifier, quoteLiteral } from '../sql/quote.ts'
-import { HAS_ONLY_TRUSTED_CODE_SQL, IS_SAFE_TO_QUERY_SQL, SUPERUSERS_SQL } from '../privileges/user-code.ts'
+import { IS_SAFE_DATABASE_SQL, SUPERUSERS_SQL } from '../privileges/user-code.ts'
 import { run } from '../../util/process/run.ts'
 import { type AdminStatement, extractAdminStatements, MAY_LOGIN_EXECUTE_SQL } from './admin-statements.ts'
 import {
@@ -145,11 +145,10 @@ async function writeDefinitions(load: LoadJob, { path, entries }: LocalArchive):
 
 /**
  * Lists the materialized views. A refresh runs as the view's owner, so it is safe for a superuser's view only if no
- * other role has code in the database: in a function, domain, operator, view or index.
+ * other role has code in the database.
  */
 const VIEWS_SQL = `select m.oid::regclass::text as name, statement, relispopulated as "isFilled", relowner not in ${SUPERUSERS_SQL}
-    or ${HAS_ONLY_TRUSTED_CODE_SQL} and not exists (select from pg_operator where oprowner not in ${SUPERUSERS_SQL} union all
-      select from pg_class c where relkind in ('r', 'm', 'p', 'v', 'f') and relowner not in ${SUPERUSERS_SQL} and not ${IS_SAFE_TO_QUERY_SQL}) as "isSafe"
+    or ${IS_SAFE_DATABASE_SQL} as "isSafe"
   from pg_class m, format('REFRESH MATERIALIZED VIEW %s;', m.oid::regclass) statement where relkind = 'm' order by m.oid`
 
 /**

@@ -84,6 +84,14 @@ export const HAS_ONLY_TRUSTED_CODE_SQL = `not exists (select from pg_proc where 
   union all select from pg_type where typtype = 'd' and typowner not in ${SUPERUSERS_SQL})`
 
 /**
+ * SQL condition that is true if a superuser may query anything in the database, because no other role has code in it:
+ * in a function, domain, operator, view or index.
+ */
+export const IS_SAFE_DATABASE_SQL = `(${HAS_ONLY_TRUSTED_CODE_SQL} and not exists (
+  select from pg_operator where oprowner not in ${SUPERUSERS_SQL} union all
+  select from pg_class c where relkind in ('r', 'm', 'p', 'v', 'f') and relowner not in ${SUPERUSERS_SQL} and not ${IS_SAFE_TO_QUERY_SQL}))`
+
+/**
  * Returns an SQL condition that is true if writing to `tables`, an SQL array of `regclass`, is known to run no code of
  * a role without superuser rights. The caller must disable the triggers of these tables.
  */

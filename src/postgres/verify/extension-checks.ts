@@ -15,6 +15,7 @@ import {
 import { listExtensionColumns } from '../backup/dump-losses.ts'
 import { describeCheckError } from './verification-checks.ts'
 import { formatFirstNames } from '../../core/format.ts'
+import { IS_SAFE_DATABASE_SQL } from '../privileges/user-code.ts'
 
 interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
   /**
@@ -28,6 +29,8 @@ interface ProbeOptions extends Pick<ConnectOptions, 'database' | 'signal'> {
   isDump?: boolean
   /** If true, no probe runs, and only the extensions that have none are returned. */
   skipsProbes?: boolean
+  /** True for a superuser's session on data that will become live. No probe then runs where it could run an owner's code. */
+  isTrusted?: boolean
 }
 
 const EXPECTED = 'usable'
@@ -72,6 +75,10 @@ export function probeExtensions(connection: string, options: ProbeOptions): Prom
         if (reasons.length > 0) notChecked(reasons.join('; '))
       }
       if (!probe || options.skipsProbes) continue
+      if (options.isTrusted && !(await queryValue<boolean>(client, `select ${IS_SAFE_DATABASE_SQL}`))) {
+        notChecked("its probe could run an owner's code as a superuser. A verification runs it")
+        continue
+      }
       const { used, failed, excluded } = await runProbe(client, extension, probe, options)
       const usage = used.length > 0 ? `used ${listNames(used)}` : 'no object uses it'
       const actual = failed.length > 0 ? listNames(failed) : usage
@@ -85,7 +92,7 @@ export function probeExtensions(connection: string, options: ProbeOptions): Prom
 /** Like `probeExtensions`, for every database of a restored cluster that accepts connections. */
 export async function probeClusterExtensions(
   connection: string,
-  options: Pick<ProbeOptions, 'signal' | 'skipsProbes'>,
+  options: Pick<ProbeOptions, 'signal' | 'skipsProbes' | 'isTrusted'>,
 ): Promise<VerificationCheck[]> {
   const checks: VerificationCheck[] = []
   // A connection limit of -2 marks a database whose DROP was interrupted.

@@ -6,11 +6,12 @@ import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
-import { postgresBin } from '../../../scripts/toolbox/postgres.ts'
+import { createCluster, postgresBin } from '../../../scripts/toolbox/postgres.ts'
 import type { Manifest } from '../../../src/core/records/schemas.ts'
 import { restoreFiles } from '../../../src/restore/download/plain-files.ts'
 import type { RestoredInstance } from '../../../src/driver-kit/job.ts'
 import type { Source } from '../../../src/drivers/source.ts'
+import { probeExtensions } from '../../../src/postgres/verify/extension-checks.ts'
 import { run } from '../../../src/util/process/run.ts'
 import { contextFor, failures, nextRequest, takePoint } from '../../conformance/driver.ts'
 import { createBasebackupSource } from '../../support/basebackup.ts'
@@ -231,5 +232,23 @@ it.skipIf(!lookUpProgram('postgres-18-extensions'))(
       ['extension timescaledb in postgres', true, expect.stringContaining('hypertable public.m')],
       ['extension vector in postgres', true, expect.stringContaining('index public.items_v_idx')],
     ])
+  },
+)
+
+it.skipIf(!lookUpProgram('postgres-18-extensions'))(
+  "the checks of a staged physical cluster run no probe that could run an owner's code",
+  async () => {
+    const staged = await createCluster({ version: '18-extensions' })
+    onTestFinished(() => staged.destroy())
+    await staged.query(
+      `create extension vector; create role app; grant create on schema public to app; set role app;
+       create function marked(v vector) returns vector language plpgsql immutable as $$ begin
+         if current_user <> 'app' then raise 'marker'; end if; return v; end $$;
+       create table items (v vector(1)); insert into items values ('[1]');
+       create index on items using hnsw ((marked(v)::vector(1)) vector_l2_ops)`,
+    )
+    const probe = (isTrusted: boolean) => probeExtensions(staged.connection(), { isTrusted })
+    expect(await probe(false)).toMatchObject([{ ok: false, actual: expect.stringContaining('marker') }])
+    expect(await probe(true)).toMatchObject([{ ok: true, isSkipped: true }])
   },
 )
