@@ -9,7 +9,7 @@ import { createLogin } from '../privileges/temporary-login.ts'
 import { applyDatabaseProperties, applyDatabaseSettings } from '../restore/database-properties.ts'
 import { type DatabaseProperties, readRecordedSettings } from '../server/server-settings.ts'
 import { analyzeTables } from './analyze.ts'
-import { type LoadJob, toLoadLogin } from './load-job.ts'
+import { type LoadJob, toLoadLogin, withLoadSession } from './load-job.ts'
 import { isLoss, type LoadProblem } from './load-problems.ts'
 import { readEntries } from './plan-load.ts'
 import { loadDatabase, restoreSearchPath } from './roles-and-database.ts'
@@ -60,7 +60,8 @@ export async function loadAsLogin(job: LoadJob): Promise<InstanceLoad> {
   await session.drop()
   warnings.push(...toWarnings('settings', ...(await applyDatabaseProperties(job, properties, job.database))))
   if (handedOver.viewsNote) job.onNote?.(handedOver.viewsNote)
-  return { problems: [...problems, ...handedOver.problems], warnings: [...warnings, ...handedOver.warnings] }
+  const remaining = await withoutRefreshedViews(job, problems, handedOver.problems)
+  return { problems: [...remaining, ...handedOver.problems], warnings: [...warnings, ...handedOver.warnings] }
 }
 
 async function readProperties(load: LoadJob, owner: string): Promise<DatabaseProperties> {
@@ -68,8 +69,25 @@ async function readProperties(load: LoadJob, owner: string): Promise<DatabasePro
   return (await readRecordedSettings(load)).database ?? defaults
 }
 
-/** Returns true if the problem arose because the login lacks a superuser's rights. */
-export function needsSuperuser(problem: LoadProblem): boolean {
-  if (problem.kind === 'missing-dependents' || problem.kind === 'empty-view') return false
-  return isDenied(problem.error) || problem.error.kind === 'guarded'
+/** Leaves out the views that the login could not fill, if their owners have done so or have reported their own error. */
+async function withoutRefreshedViews(load: LoadJob, problems: LoadProblem[], ofOwners: readonly LoadProblem[]) {
+  const reported = ofOwners.flatMap((problem) => (problem.kind === 'empty-view' ? problem.view : []))
+  const failed = problems.flatMap((problem) => (problem.kind === 'empty-view' ? problem.view : []))
+  const sql = 'select name from unnest($1::text[]) name join pg_class on oid = to_regclass(name) where relispopulated'
+  const filled = failed.length > 0 ? await withLoadSession(load, (client) => queryColumn(client, sql, failed)) : []
+  return problems.filter((problem) => problem.kind !== 'empty-view' || ![...reported, ...filled].includes(problem.view))
+}
+
+/** The kinds of error that are the same for every role. */
+const ROLE_INDEPENDENT_ERRORS = ['missing-library', 'duplicate-rows', 'constraint-violated']
+
+/**
+ * Returns true if a superuser's load might avoid the problem. Apart from privileges, code may depend on the role, and
+ * such a load retries it as its owner.
+ */
+export function mayNeedSuperuser(problem: LoadProblem): boolean {
+  if (problem.kind === 'missing-dependents' || problem.kind === 'extension-step-failed') return false
+  if (problem.kind === 'empty-view') return isDenied(problem.error)
+  if (problem.kind === 'missing-object' && problem.statement?.startsWith('CREATE EXTENSION ')) return false
+  return !ROLE_INDEPENDENT_ERRORS.includes(problem.error.kind)
 }

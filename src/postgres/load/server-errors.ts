@@ -13,8 +13,6 @@ const PATTERNS = [
   ['parameter-denied', /^permission denied to set parameter /],
   ['function-denied', /^permission denied for function /],
   ['denied', /^(?:permission denied|must be|only) |^aggregate transition data type cannot be internal/],
-  // The event trigger of unprivileged-load.ts raises this error.
-  ['guarded', /^a function may not run [A-Z ]+ during a restore$/],
   ['duplicate-rows', /^could not create unique index /],
   ['constraint-violated', /^insert or update on table ".*" violates foreign key constraint ".*"$/s],
   ['constraint-violated', /^(?:new row for relation|value for domain) .* violates check constraint ".*"$/s],

@@ -27,7 +27,7 @@ import { findRestoreBinDir, readRecordedSource } from '../dump/database-info.ts'
 import { isSkippedByRestore } from '../dump/find-omissions.ts'
 import { analyzeTables } from '../load/analyze.ts'
 import { estimateDumpFraction } from '../load/load-archive.ts'
-import { type InstanceLoad, loadAsLogin, mayHaveUntrustedCode, needsSuperuser } from '../load/instance-login.ts'
+import { type InstanceLoad, loadAsLogin, mayHaveUntrustedCode, mayNeedSuperuser } from '../load/instance-login.ts'
 import type { LoadJob } from '../load/load-job.ts'
 import { loadDatabase, loadRoles, restoreSearchPath } from '../load/roles-and-database.ts'
 import { toProblemWarning } from '../load/load-problems.ts'
@@ -183,7 +183,7 @@ async function loadInstance(job: RestoreJob<unknown>, load: LoadJob): Promise<In
   // A whole database must be complete. An imported dump often has objects that only a superuser may create.
   if (!job.manifest.imported) {
     const loaded = await loadAsLogin(load)
-    if (!loaded.problems.some(needsSuperuser)) return loaded
+    if (!loaded.problems.some(mayNeedSuperuser)) return loaded
     await resetLoad(load)
   }
   return { ...(await loadAsSuperuser(load)), isUntrusted: true }
