@@ -182,15 +182,13 @@ async function unpackPoint(point: OpenedPoint, request: UnpackRequest): Promise<
   const { manifest, artifacts } = point
   const options = { ...request, ...point.context }
   // The data of a pgBackRest backup is not in Holdfast's repository.
-  const written = await (manifest.reference && !request.format
+  const written: WrittenData = await (manifest.reference && !request.format
     ? restoreCluster(point, options)
     : restoreFiles(manifest, artifacts, options))
-  return {
-    ...written,
-    warnings: attributeWarnings('from the backup', [
-      ...manifest.warnings,
-      ...omissionWarnings(manifest.omissions),
-      ...warnAboutMissingConfiguration(manifest),
-    ]),
-  }
+  const ofBackup = attributeWarnings('from the backup', [
+    ...manifest.warnings,
+    ...omissionWarnings(manifest.omissions),
+    ...warnAboutMissingConfiguration(manifest),
+  ])
+  return { ...written, warnings: [...(written.warnings ?? []), ...ofBackup] }
 }

@@ -92,7 +92,7 @@ export async function restoreCluster(
   const { reference, pgbackrestConfig, stanza } = await openRecordedStanza(point, workDir)
   await stanza.requireUnchanged(reference)
   await stanza.restore(reference.label, dirs, options)
-  const targetSettings = target && (await prepareTarget(stanza, point.manifest, target, dirs, options))
+  const prepared = target && (await prepareTarget(stanza, point.manifest, target, dirs, options))
   await mkdir(join(into, 'socket'), { mode: 0o755 })
   await giveToPostgres(join(into, 'socket'))
   const guard = await installGuard(dirs)
@@ -100,7 +100,7 @@ export async function restoreCluster(
     ...(await completeConfiguration(dataDir)),
     restore_command: guard(stanza.restoreCommand(dirs)),
     recovery_target_timeline: 'latest',
-    ...targetSettings,
+    ...prepared?.settings,
     // The restored cluster must never write to the original stanza.
     archive_mode: 'off',
     ...ISOLATION_SETTINGS,
@@ -114,7 +114,7 @@ export async function restoreCluster(
     ...(await downloadConfiguration(point, options)),
     ...(await listStartCommands(dataDir, into, target !== undefined)),
   ]
-  return { files: [dataDir, pgbackrestConfig], next }
+  return { files: [dataDir, pgbackrestConfig], next, warnings: prepared?.warnings }
 }
 
 /** Downloads the source's configuration files for reference, and returns a comment on them. The cluster needs none. */
@@ -129,7 +129,7 @@ async function downloadConfiguration({ manifest, artifacts }: OfflinePoint, targ
   }
 }
 
-/** Prepares a restored data directory for replay up to a target, and returns the `recovery_target*` settings. */
+/** Prepares a restored data directory for replay up to a target, and returns the `recovery_target*` settings and warnings. */
 async function prepareTarget(
   stanza: Stanza,
   manifest: Manifest,
@@ -143,9 +143,13 @@ async function prepareTarget(
   const binDir = await findBinDir({ version: await readMajorVersion(dirs.dataDir), server: true })
   const fetch = (wal: string, to: string) => stanza.archiveGet(wal, to, dirs)
   const wal = { ...context, listing, timeline, base, fetch, walDir: join(dirs.workDir, 'wal'), binDir }
-  const stop = time === undefined ? target : await findTimeStop(wal, { time })
+  const timeStop = time === undefined ? undefined : await findTimeStop(wal, { time })
   await provideForkSegments(wal, dirs.dataDir)
-  return { ...recoverySettings(stop, toTargetTimeline(timeline, listing)), recovery_target_action: 'promote' }
+  const settings = recoverySettings(timeStop ?? target, toTargetTimeline(timeline, listing))
+  return {
+    settings: { ...settings, recovery_target_action: 'promote' },
+    warnings: timeStop?.warning && [timeStop.warning],
+  }
 }
 
 /** Overrides for the source's postgresql.conf, so that the restored cluster writes nothing outside its directory. */
