@@ -557,6 +557,7 @@ it('undoes a transaction, also from a server that cannot read the WAL', { timeou
   ] as const) {
     tab = await signInAs(url, token)
     await tab.goto('/sources/shop/tables?table=invoices')
+    await submit('Search the WAL')
     await submit(button)
     await submit('Preview the old values')
     await see('Only the values of note that transaction')
