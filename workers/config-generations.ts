@@ -53,17 +53,33 @@ export class ConfigGenerations<T extends { close(): Promise<void> }> {
   /**
    * Executes one activity of a run. The run keeps its generation until `IDLE_MS` after the activity. For that long, its
    * activities also get the same `scope`, which starts as an empty object.
+   *
+   * @param options - With `releasesOnFailure`, the attempt after a failure gets the current generation.
    */
-  async hold<R>(run: RunIdentity, activity: (scope: object) => Promise<R>): Promise<R> {
+  async hold<R>(
+    run: RunIdentity,
+    activity: (scope: object) => Promise<R>,
+    { releasesOnFailure = false } = {},
+  ): Promise<R> {
     const lease = this.#findLease(run) ?? { ...run, generation: this.#current, scope: {}, activeCount: 0 }
     this.#leases.add(lease)
     clearTimeout(lease.expiry)
     lease.activeCount++
     try {
       return await activity(lease.scope)
+    } catch (error) {
+      if (releasesOnFailure && lease.activeCount === 1) this.#release(lease)
+      throw error
     } finally {
       if (--lease.activeCount === 0) lease.expiry = setTimeout(() => this.#release(lease), IDLE_MS).unref()
     }
+  }
+
+  /** Gives a run the current generation, if it has a replaced one that is unusable and runs no activity. */
+  async renewIf(run: RunIdentity, isUnusable: (generation: T) => Promise<boolean>): Promise<void> {
+    const lease = this.#findLease(run)
+    if (!lease || lease.generation === this.#current) return
+    if ((await isUnusable(lease.generation)) && lease.activeCount === 0) this.#release(lease)
   }
 
   /** Closes all generations. */

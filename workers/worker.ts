@@ -20,7 +20,7 @@ import { HeartbeatInterceptor } from '../activities/runtime/heartbeat-context.ts
 import { createReplicationActivities } from '../activities/replicas/replicate.ts'
 import { createCopyBackActivities } from '../activities/restore/copy-back.ts'
 import { createInstanceActivities, startCleanupTimer, startInstanceExpiry } from '../activities/restore/instances.ts'
-import { runScope, suggestUndeleteOnce } from '../activities/runtime/hidden-objects.ts'
+import { suggestUndeleteOnce } from '../activities/runtime/hidden-objects.ts'
 import { guardActivity } from '../activities/runtime/config-guard.ts'
 import { listUnappliedParts } from '../src/temporal/applied-config.ts'
 import { ErrorInterceptor } from '../activities/runtime/error-interceptor.ts'
@@ -88,6 +88,7 @@ import {
   openServices,
   type WiredServices,
 } from './services.ts'
+import { createLeaseInterceptor } from './lease-interceptor.ts'
 import { openTracing, type Tracing } from './tracing.ts'
 import { loadWorkflowBundle } from './workflow-bundle.ts'
 import { createWarmStandbyActivities } from '../activities/restore/warm-standby.ts'
@@ -535,11 +536,7 @@ function listInterceptors(
         },
       },
     }),
-    (context) => ({
-      inbound: {
-        execute: (input, next) => generations.hold(identifyRun(context), (scope) => runScope.run(scope, next, input)),
-      },
-    }),
+    (context) => ({ inbound: createLeaseInterceptor(generations, identifyRun(context), context.info.activityType) }),
     () => ({ inbound: new HeartbeatInterceptor() }),
     () => ({ inbound: new ErrorInterceptor() }),
     ...(semaphore ? [() => ({ inbound: new ConcurrencyLimitInterceptor(semaphore) })] : []),

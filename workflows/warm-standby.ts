@@ -5,6 +5,7 @@ import {
   checkPromotionConfirmation,
   runPromotionSequence,
 } from '../src/contract/promotion-sequence.ts'
+import { applyChanges, describeChange, isStepChange, type TargetChange } from '../src/contract/run-targets.ts'
 import type { WarmStandbyState } from '../src/contract/warm-standby.ts'
 import type { RecoveryMeasurement } from '../src/core/measurement.ts'
 import { toWarnings } from '../src/core/warnings.ts'
@@ -16,6 +17,8 @@ import { awaitConfirmation } from './lib/await-decision.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure, tolerate } from './lib/failure.ts'
 import { measureRestore, measureRestoreLoss } from './lib/measure-restore.ts'
+import { getTargets, setTargets } from './lib/run-context.ts'
+import type { Run } from './lib/run-state.ts'
 import { withLocks } from './lib/with-locks.ts'
 
 /** Every listing of runs carries the memo, so it has fewer differences than the result of the update. */
@@ -38,6 +41,20 @@ function showState(state: WarmStandbyState): void {
       differenceCount,
     },
   })
+}
+
+/**
+ * Takes over the steps that an operator has corrected and retried. The promoted server stays, because nothing shows that
+ * another address leads to it.
+ */
+function correctSteps(run: Run, changes: TargetChange[]): void {
+  if (!changes.every(isStepChange))
+    throw workflowFailure(
+      'NOT_READY',
+      'the standby is promoted, so its server cannot change. Revert the file, or skip the step',
+    )
+  setTargets(applyChanges(getTargets() ?? {}, changes))
+  run.setStep(['note', 'correction'], 'done', changes.map(describeChange).join('; '))
 }
 
 /**
@@ -132,6 +149,7 @@ export const promoteWarmStandby = defineWorkflow('promoteWarmStandby', {
       async runUserSteps({ dataTime }) {
         run.phase('traffic')
         const runner = createStepRunner(run, operator)
+        runner.onCorrect(async (changes) => correctSteps(run, changes))
         const direction = { group: source, from: source, to: server, isWarmStandby: true, steps: planned } as const
         await new PlanSteps({ run, operator, steps: runner, plan: direction, mode: 'unplanned' }).run('after')
 

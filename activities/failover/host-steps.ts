@@ -62,6 +62,7 @@ import {
   type SiteJob,
 } from './resolve-site.ts'
 import { readLastReplayedCommit } from '../../src/postgres/replication/last-replayed-commit.ts'
+import { identifyServer } from '../../src/postgres/server/server-identity.ts'
 import { isPatroni, listPatroniProblems, type PatroniSite } from '../../src/failover/patroni/cluster.ts'
 import { listMemberSlots } from '../../src/postgres/patroni/api.ts'
 
@@ -124,6 +125,16 @@ const HOST_STEPS = {
     const server = { running, role, isFenced, epoch, reason, timeline, lsn, walLevel, promotedEpoch, slots }
     if (peer) peer.lastProbeAt = await readLastPrimaryProbe(site)
     return { ...server, reachable: true, walReadable, settings, clusterManager, peer, replicas, replicaCheck, ...more }
+  },
+
+  /**
+   * Reports which server the settings of a site lead to. `isLocal` says whether the server at `address` runs in
+   * `dataDir`, and is undefined if no server answers there.
+   */
+  async identifySite({ site }: SiteJob) {
+    const { running, role, systemId } = await inspectSite(site)
+    const { isLocal } = (await identifyServer(siteConnectionString(site), site.dataDir)) ?? {}
+    return { address: `${site.address}:${site.port}`, dataDir: site.dataDir, isLocal, running, role, systemId }
   },
 
   /**

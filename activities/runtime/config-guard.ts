@@ -1,12 +1,19 @@
 /** Refuses the activities that must not run with this worker's configuration. */
 import { hostname } from 'node:os'
 import { Context } from '@temporalio/activity'
-import { digestTarget, parseTargetKey, type TargetNames } from '../../src/config/digests.ts'
+import { describeTarget, describeUserSteps, parseTargetKey, type TargetNames } from '../../src/config/digests.ts'
 import { findWarmStandby } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { type ActivityGuard, findActivityGuard } from '../../src/contract/activity-effects.ts'
 import type { RestoreDestination } from '../../src/contract/restore-sequence.ts'
 import type { RunContext } from '../../src/contract/run-context.ts'
+import {
+  compareTargets,
+  describeChange,
+  type RunTargets,
+  STEPS_PREFIX,
+  type TargetChange,
+} from '../../src/contract/run-targets.ts'
 import { errors } from '../../src/core/errors.ts'
 import { formatList } from '../../src/core/format.ts'
 import { SAME_CONFIG_ADVICE } from '../../src/temporal/applied-config.ts'
@@ -17,6 +24,9 @@ interface GuardedInput extends TargetNames {
   destination?: RestoreDestination
   repository?: string
   dryRun?: boolean
+  /** The name of one of the user's steps. With `isWarmStandby`, `group` is the name of a source. */
+  name?: string
+  isWarmStandby?: true
 }
 
 const WORKER = `${process.pid}@${hostname()}`
@@ -30,16 +40,27 @@ const WORKER = `${process.pid}@${hostname()}`
  */
 export async function guardActivity(
   services: Services,
-  { input, targets = {}, acceptsUnappliedConfig }: RunContext & { input: GuardedInput },
+  call: RunContext & { input: GuardedInput },
   activity: (input: unknown) => Promise<unknown>,
 ): Promise<unknown> {
-  const guard = findActivityGuard(Context.current().info.activityType)
+  const { input, acceptsUnappliedConfig } = call
+  const { activityType } = Context.current().info
+  const guard = findActivityGuard(activityType)
   if (!guard) return activity(input)
-  if (guard.needsRunTargets) await requireTargets(services.config, targets)
+
+  const changes = await findTargetChanges(services.config, activityType, call)
+  if (changes.length > 0)
+    throw refusal(
+      `The worker ${WORKER} refuses the step ${activityType}: in its configuration, ${changes.map(describeChange).join('; ')}`,
+      changes[0]?.target,
+      'revert that change, and give every worker the same holdfast.yaml and environment. If the change is right, start the run again',
+      changes,
+    )
 
   // The later steps of the run must find the servers that the preview has seen.
   if (guard.fixesTarget) {
-    const fixed = await digestTargets(services.config, listTargets(services.config, guard, input))
+    const fixed = await describeTargets(services.config, listTargets(services.config, guard, input))
+    if (guard.fixesSteps) Object.assign(fixed, describeUserSteps(services.config, input))
     const result = await activity(input)
     return Object.keys(fixed).length > 0 ? { ...(result as object), runContext: { targets: fixed } } : result
   }
@@ -59,18 +80,27 @@ export async function guardActivity(
 }
 
 /**
- * Compares all targets of the run, and not only those that the input names. This also covers a step whose input names
- * none, such as the stop of an application.
+ * Lists the differences from the run's targets for which a worker with `config` refuses the activity `type`. Compares
+ * all servers of the run, and not only those that the input names. This also covers a step whose input names none, such
+ * as the stop of an application.
  */
-async function requireTargets(config: Config, expected: Record<string, string>): Promise<void> {
-  const actual = await digestTargets(config, Object.keys(expected).map(parseTargetKey))
-  const changed = Object.keys(actual).find((key) => actual[key] !== expected[key])
-  if (changed === undefined) return
-  throw refusal(
-    `The worker ${WORKER} refuses the step ${Context.current().info.activityType}: in its configuration, ${changed} is another server than when this run inspected it`,
-    changed,
-    'give every worker the same holdfast.yaml and environment. If the server has changed, start the run again',
-  )
+export async function findTargetChanges(
+  config: Config,
+  type: string,
+  { input, targets = {} }: RunContext & { input: GuardedInput },
+): Promise<TargetChange[]> {
+  const guard = findActivityGuard(type)
+  if (!guard?.needsRunTargets) return []
+  const servers = Object.keys(targets).filter((key) => !key.startsWith(STEPS_PREFIX))
+  const changes = compareTargets(targets, await describeTargets(config, servers.map(parseTargetKey)))
+  if (!guard.needsRunStep) return changes
+
+  // An edit of one step must not block the other steps, or the promotion.
+  const steps = describeUserSteps(config, input.isWarmStandby ? { source: input.group } : input)
+  return [
+    ...changes,
+    ...compareTargets(targets, steps).filter(({ setting, before }) => before && setting === input.name),
+  ]
 }
 
 /** Lists the live systems that a preview inspects. A new instance is none. */
@@ -82,15 +112,20 @@ function listTargets(config: Config, { fixesTarget }: ActivityGuard, input: Guar
   return destination.kind === 'in-place' ? [{ source }, ...named] : named
 }
 
-async function digestTargets(config: Config, targets: TargetNames[]): Promise<Record<string, string>> {
-  return Object.assign({}, ...(await Promise.all(targets.map((names) => digestTarget(config, names)))))
+async function describeTargets(config: Config, targets: TargetNames[]): Promise<RunTargets> {
+  return Object.assign({}, ...(await Promise.all(targets.map((names) => describeTarget(config, names)))))
 }
 
 /**
  * The workflow schedules a refused first attempt again, so that refusals use up no retries. A later attempt is left to
  * Temporal, because activities name their objects after the attempt number, which would start at 1 again.
  */
-function refusal(message: string, object: string | undefined, next: string) {
+function refusal(message: string, object: string | undefined, next: string, targetChanges?: TargetChange[]) {
   const canReschedule = Context.current().info.attempt === 1
-  return errors.configDiffers(message, { object, next, retryable: !canReschedule, details: { canReschedule } })
+  return errors.configDiffers(message, {
+    object,
+    next,
+    retryable: !canReschedule,
+    details: { canReschedule, targetChanges },
+  })
 }

@@ -134,12 +134,14 @@ const manual = z.strictObject({
 export type ManualStepConfig = z.infer<typeof manual>
 
 const stepTypes = [application, http, pgbouncer, redis, dns, manual] as const
+/** The settings of one of the user's steps. */
+export const stepSchema = z.discriminatedUnion('type', stepTypes)
 /** One of the user's steps. */
 export type StepConfig = z.infer<(typeof stepTypes)[number]>
 
 const parallel = z.strictObject({
   type: z.literal('parallel'),
-  steps: z.array(z.discriminatedUnion('type', stepTypes)).min(1).describe('steps that run at the same time'),
+  steps: z.array(stepSchema).min(1).describe('steps that run at the same time'),
 })
 const stepList = z.array(z.discriminatedUnion('type', [...stepTypes, parallel])).default([])
 

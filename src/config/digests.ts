@@ -4,13 +4,15 @@
  */
 import { hash } from 'node:crypto'
 import canonicalize from 'canonicalize'
+import { stepSchema } from '../applications/plan-steps-config.ts'
 import { SOURCE_PARTS, type SourcePart } from '../contract/activity-effects.ts'
+import { type RunTargets, STEPS_PREFIX } from '../contract/run-targets.ts'
 import type { SourceTraits } from '../driver-kit/description.ts'
 import { commonSourceFields } from '../driver-kit/source-config.ts'
 import { getTraits } from '../drivers/registry.ts'
 import { parseAnyConnection } from '../postgres/connection/conninfo.ts'
 import { resolveSecret } from '../util/settings/secrets.ts'
-import { mapSettings } from '../util/settings/setting-kinds.ts'
+import { mapSettings, type Setting } from '../util/settings/setting-kinds.ts'
 import { listWrittenSources } from './discovery/server-sources.ts'
 import { findWarmStandby, listReplicaTargets, listSourceRepositories } from './lookup.ts'
 import { listGroupServers } from './nodes.ts'
@@ -59,7 +61,7 @@ export const listDifferingParts = (expected: SourceDigests, actual: SourceDigest
 
 async function digestSettings(config: Config, name: string, source: SourceConfig): Promise<SourceDigests> {
   const { archives = [], pitrWindow } = getTraits(source)
-  const server = await digestSourceServer(config, name, source)
+  const server = await locateSource(config, name, source)
   const overrides = Object.values(config.serverSources?.get(name)?.settings.allDatabases?.settings ?? {})
   const standbys = [findWarmStandby(source), ...overrides.map(({ warmStandby }) => warmStandby)].filter((own) => !!own)
   const standbyDigests = await Promise.all(standbys.map((standby) => digestWarmStandby(config, standby)))
@@ -67,7 +69,7 @@ async function digestSettings(config: Config, name: string, source: SourceConfig
   const repositories = listSourceRepositories(source).map((repository) => config.repositories[repository])
   const { recipients, breakGlass } = config.encryption
   return {
-    ...(server && { server }),
+    ...(server && { server: digest(server) }),
     contents: digest(Object.fromEntries(Object.entries(plain).filter(([key]) => !NON_CONTENT_SETTINGS.includes(key)))),
     // The ID identifies a repository, whose path or endpoint may differ between machines.
     repositories: digest([
@@ -93,8 +95,8 @@ export async function digestWarmStandby(
   config: Config,
   { server, database }: { server?: string; database?: string },
 ): Promise<string | undefined> {
-  const [location] = Object.values(await digestTarget(config, { server: server ?? '' }))
-  return location && digest([server, location, database])
+  const location = await locateServer(config, server ?? '')
+  return location && digest([server, digest(location), database])
 }
 
 /** The names that a step acts on. With `server`, the source is only the origin of the data. */
@@ -105,33 +107,61 @@ export interface TargetNames {
 }
 
 /**
- * Returns the digest of the live system that a step changes, by its place in the configuration, such as `sources.shop`.
- * The result is empty if the system is unknown to this machine.
+ * Returns the settings that identify the live system that a step changes. The result is empty if the system is unknown
+ * to this machine.
  */
-export async function digestTarget(config: Config, { source, server, group }: TargetNames) {
-  const toEntry = (key: string, value: string | undefined): Record<string, string> => (value ? { [key]: value } : {})
-  if (server !== undefined) {
-    const settings = config.servers[server]
-    const location = settings && (await locateDatabase(settings))
-    // The database of the connection is only the one to log in to.
-    return toEntry(`servers.${server}`, location && digest({ ...location, dbname: undefined }))
+export async function describeTarget(config: Config, { source, server, group }: TargetNames): Promise<RunTargets> {
+  const digestEach = (key: string, settings: object | undefined): RunTargets => {
+    const defined = Object.entries(settings ?? {}).filter(([, value]) => value !== undefined)
+    return settings ? { [key]: Object.fromEntries(defined.map(([name, value]) => [name, digest(value)])) } : {}
   }
+  if (server !== undefined) return digestEach(`servers.${server}`, await locateServer(config, server))
   if (source !== undefined) {
     const settings = config.sources[source]
-    return toEntry(`sources.${source}`, settings && (await digestSourceServer(config, source, settings)))
+    const found = settings && (await locateSource(config, source, settings))
+    return digestEach(`sources.${source}`, found && { ...found, location: undefined, ...found.location })
   }
+
+  // The settings of a site are no secrets, so a refusal can show them.
   const settings = config.failoverGroups[group ?? '']
-  return toEntry(`failoverGroups.${group}`, settings && digest(locateSites(settings)))
+  if (!settings) return {}
+  const entries = listGroupServers(settings).flatMap(({ site, host, address, port, dataDir }) => {
+    const prefix = settings.sites[site]?.nodes ? `sites.${site}.nodes.${host}` : `sites.${site}`
+    return Object.entries({ host, address, port, dataDir }).map(([name, value]) => [`${prefix}.${name}`, String(value)])
+  })
+  return { [`failoverGroups.${group}`]: Object.fromEntries(entries) }
 }
 
-/** Returns the names for a key of the result of {@link digestTarget}. */
+/** Returns the digest of each of the user's steps of a failover group, or else of the warm standby of a source. */
+export function describeUserSteps(config: Config, { group, source }: TargetNames): RunTargets {
+  const { before = [], after = [] } = config.failoverGroups[group ?? '']?.steps ?? {}
+  const steps =
+    group === undefined
+      ? (findWarmStandby(config.sources[source ?? ''])?.steps ?? [])
+      : [...before, ...after].flatMap((entry) => (entry.type === 'parallel' ? entry.steps : [entry]))
+  const keepShared = ({ kind, value }: Setting) => {
+    if (kind !== 'address') return kind === undefined || kind === 'verbatim' ? value : undefined
+    return value.includes('://') ? omitLogin(value) : value.match(/\b(host|hostaddr|port)\s*=\s*\S+/g)?.join()
+  }
+  const entries = steps.map((step) => [step.name, digest(mapSettings(stepSchema, step, keepShared))])
+  return entries.length > 0 ? { [`${STEPS_PREFIX}${group ?? source}`]: Object.fromEntries(entries) } : {}
+}
+
+/** Returns the names for a key of the result of {@link describeTarget}. */
 export function parseTargetKey(key: string): TargetNames {
   const name = key.slice(key.indexOf('.') + 1)
   if (key.startsWith('servers.')) return { server: name }
   return key.startsWith('sources.') ? { source: name } : { group: name }
 }
 
-async function digestSourceServer(config: Config, name: string, source: SourceConfig): Promise<string | undefined> {
+async function locateServer(config: Config, name: string) {
+  const settings = config.servers[name]
+  const location = settings && (await locateDatabase(settings))
+  // The database of the connection is only the one to log in to.
+  return location && { ...location, dbname: undefined }
+}
+
+async function locateSource(config: Config, name: string, source: SourceConfig) {
   const { path, urls = [], nodes, ...traits } = getTraits(source)
   const database = traits.connection === undefined ? {} : await locateDatabase(traits)
   const servers = await Promise.all(urls.map((url) => readWithoutSecrets(url, omitLogin)))
@@ -149,7 +179,7 @@ async function digestSourceServer(config: Config, name: string, source: SourceCo
   )
   if (elsewhere.some(([, found]) => !found)) return undefined
   const dataDir = 'dataDir' in source ? source.dataDir : undefined
-  return digest({ driver: source.driver, worker: source.host, location, elsewhere, servers, path, dataDir })
+  return { driver: source.driver, worker: source.host, location, elsewhere, servers, path, dataDir }
 }
 
 const locateSites = (group: FailoverGroupConfig) =>

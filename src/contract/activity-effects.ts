@@ -21,6 +21,10 @@ export interface ActivityGuard {
   needsRunTargets?: true
   /** The activity is a preview, and fixes this target of its run: the systems that its input names, or their standby. */
   fixesTarget?: 'input' | 'warm-standby'
+  /** The activity shows the user's steps to a person, and fixes their settings for its run. */
+  fixesSteps?: true
+  /** If true, the user's step that the input names must have the settings that the run has fixed. */
+  needsRunStep?: true
   /**
    * The parts that must be as applied, except in a dry run. They are compared for the source of the input, or for all
    * sources if the input names none.
@@ -53,12 +57,16 @@ const GUARDS = {
   'updates-warm-standby': { needsApplied: ['warm standby'], action: 'change the warm standby of' },
   /** Inspects a live system, or stages data next to it, before the run changes that system. */
   previews: { needsRunTargets: true, fixesTarget: 'input' },
+  /** Like `previews`, for a plan that lists the user's steps. */
+  'plans-switch': { needsRunTargets: true, fixesTarget: 'input', fixesSteps: true },
   /** Inspects a warm standby before the run promotes it. */
-  'previews-promotion': { needsRunTargets: true, fixesTarget: 'warm-standby' },
+  'previews-promotion': { needsRunTargets: true, fixesTarget: 'warm-standby', fixesSteps: true },
   /** Reads a live system after a preview, and the run acts on the answer. */
   'checks-target': { needsRunTargets: true },
   /** Changes or fences a live system after a preview. */
   'changes-target': { needsRunTargets: true },
+  /** Runs or undoes one of the user's steps after a preview, or reads the state that its undo restores. */
+  'runs-user-step': { needsRunTargets: true, needsRunStep: true },
   /** Encrypts data of a live system after a preview, and stores it outside a recovery point. */
   'exports-from-target': { needsRunTargets: true, needsApplied: ['encryption keys'], action: 'export the data of' },
 } as const satisfies Record<string, ActivityGuard | undefined>
@@ -195,19 +203,19 @@ export const ACTIVITY_EFFECTS = {
   // Failovers and rebuilds
   probeGroups: 'reads',
   probePorts: 'reads',
-  signsOfLife: 'reads',
-  isAcceptingWrites: 'reads',
   inspect: 'reads',
   awaitReplicas: 'changes-own-work',
   hasWalBeyond: 'reads',
   diagnoseStreaming: 'reads',
   checkPlanStep: 'reads',
   describeGroup: 'previews',
-  planSwitch: 'previews',
+  planSwitch: 'plans-switch',
+  signsOfLife: 'checks-target',
+  isAcceptingWrites: 'checks-target',
+  identifySite: 'checks-target',
   awaitReplay: 'checks-target',
   classifySiteData: 'checks-target',
   checkDivergence: 'checks-target',
-  inspectPlanStep: 'checks-target',
   prepareStop: 'changes-target',
   fenceOldPrimary: 'changes-target',
   fenceByCommand: 'changes-target',
@@ -225,9 +233,6 @@ export const ACTIVITY_EFFECTS = {
   openToClients: 'changes-target',
   updateDns: 'changes-target',
   firstWrite: 'changes-target',
-  runPlanStep: 'changes-target',
-  undoPlanStep: 'changes-target',
-  releasePlanStep: 'changes-target',
   fenceStandby: 'changes-target',
   rewindOldPrimary: 'changes-target',
   recloneOldPrimary: 'changes-target',
@@ -236,6 +241,10 @@ export const ACTIVITY_EFFECTS = {
   rejoinStandby: 'changes-target',
   awaitStreaming: 'changes-target',
   removeOldData: 'changes-target',
+  inspectPlanStep: 'runs-user-step',
+  runPlanStep: 'runs-user-step',
+  undoPlanStep: 'runs-user-step',
+  releasePlanStep: 'runs-user-step',
   exportLostWrites: 'exports-from-target',
 
   // Drills and rehearsals

@@ -1,5 +1,6 @@
 /** The circumstances that apply to all activities of a run. */
 import type { SiteOutage } from './drills.ts'
+import type { RunTargets } from './run-targets.ts'
 
 /**
  * A run keeps `outage` and `asOf` in its memo. If any field is set, each activity gets them in the field `runContext` of its input.
@@ -13,10 +14,10 @@ export interface RunContext {
    */
   asOf?: string
   /**
-   * The digests of the live systems that the run has inspected, by their place in the configuration, such as
-   * `sources.shop`. A worker whose configuration names other systems refuses to change them. Child runs inherit them.
+   * The live systems that the run has inspected. A worker whose configuration names other systems refuses to change
+   * them. Child runs inherit them.
    */
-  targets?: Record<string, string>
+  targets?: RunTargets
   /** If true, a worker whose configuration is not the applied one takes a marked backup, instead of refusing it. */
   acceptsUnappliedConfig?: boolean
 }

@@ -73,6 +73,7 @@ const STEP_TITLES = {
   prepareStop: 'Prepare the primary for a quick stop',
   fenceOldPrimary: 'Fence the old primary',
   fence: 'Fence %',
+  checkFence: 'Check the fence again',
   unfence: 'Start the old primary again',
   awaitReplay: 'Replay the remaining WAL',
   drainArchive: 'Archive the last WAL of the old primary',

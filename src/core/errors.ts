@@ -369,6 +369,8 @@ export interface FailureParts {
   isPointVerified?: boolean
   /** True if a worker has refused the first attempt of an activity, which may then be scheduled again. */
   canReschedule?: boolean
+  /** The `TargetChange` objects for which a worker has refused an activity. */
+  targetChanges?: unknown[]
   /** The time of the Temporal server (ISO 8601) at which an update was found to have expired. */
   serverTime?: string
 }

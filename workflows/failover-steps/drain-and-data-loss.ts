@@ -10,7 +10,7 @@ import type {
   SwitchReport,
 } from '../../src/contract/failover.ts'
 import { siteWorker, WHILE_REPLAYING } from '../lib/activity-options.ts'
-import { tolerate } from '../lib/failure.ts'
+import { getTargetChanges, tolerate } from '../lib/failure.ts'
 import { getPromotionRetryOptions } from './fence-or-attest.ts'
 import { type RejoinOutcome, runOnOldHost } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
@@ -42,7 +42,7 @@ export async function awaitStreamedWal(job: SwitchJob, fence: FenceSummary): Pro
     return { reachable: true, segments: 0, replayedLsn, detail: 'the standby had received all WAL' }
   }
   const tolerateIfUnplanned = (error: unknown) => {
-    if (job.mode === 'planned' || isCancellation(error)) throw error
+    if (job.mode === 'planned' || isCancellation(error) || getTargetChanges(error)) throw error
     return undefined
   }
   const describe = (drain?: DrainSummary) =>
@@ -100,13 +100,22 @@ export async function drainWal(job: SwitchJob, fence: FenceSummary): Promise<Dra
 const archiveWorker = (host: string) =>
   siteWorker(host, { scheduleToStartTimeout: '6s', startToCloseTimeout: '45s', retry: { maximumAttempts: 1 } })
 
-/** Supplies the standby with the WAL that exists only in the streamed archive. Never parks the run. */
-function catchUpFromArchive({ run, plan: { group, to, toHost } }: SwitchJob): Promise<ArchiveCatchUp> {
+/**
+ * Supplies the standby with the WAL that exists only in the streamed archive. Parks the run only if its target has
+ * changed, because the promotion could not run then either.
+ */
+function catchUpFromArchive({ run, steps, plan: { group, to, toHost } }: SwitchJob): Promise<ArchiveCatchUp> {
   const describe = ({ bytes, problem }: ArchiveCatchUp) =>
     `${formatBytes(bytes)} fetched${problem ? `; ${problem}` : ''}`
+  const fetch = () => archiveWorker(toHost).catchUpFromArchive({ group, site: to }, to)
+  const goOn = (error: unknown) => {
+    if (getTargetChanges(error)) throw error
+    return tolerate(({ reason }) => ({ bytes: 0, problem: reason }))(error)
+  }
   return run
-    .step('catchUpFromArchive', () => archiveWorker(toHost).catchUpFromArchive({ group, site: to }, to), { describe })
-    .catch(tolerate(({ reason }) => ({ bytes: 0, problem: reason })))
+    .step('catchUpFromArchive', fetch, { describe })
+    .catch(goOn)
+    .catch(() => steps.required('catchUpFromArchive', () => fetch().catch(goOn), describe))
 }
 
 /** Degrades the run if the archive has WAL that the new primary lacks, or may have, and says how to recover it. */

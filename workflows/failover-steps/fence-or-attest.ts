@@ -6,7 +6,7 @@ import { CancellationScope, condition } from '@temporalio/workflow'
 import type { FailoverPlan, FenceSummary } from '../../src/contract/failover.ts'
 import type { Attestation } from '../../src/contract/updates-and-signals.ts'
 import { control, controlWith, siteWorker } from '../lib/activity-options.ts'
-import { isActivityTimeout, rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
+import { getTargetChanges, isActivityTimeout, rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import type { RetryOptions, SwitchJob } from './step-runner.ts'
 import { listSiteHosts, runOnHosts, unfenceHosts } from './patroni-nodes.ts'
 
@@ -47,8 +47,7 @@ export async function fenceOldPrimarySite(job: SwitchJob): Promise<FenceSummary>
     await operator.gate()
     run.setStep(STEP_NAME, 'running', job.plan.from)
     if (job.isOldHostLost) {
-      attempts.byCommand = true
-      const fence = await fenceLostHost(job)
+      const fence = await fenceLostHost(job, attempts)
       attempts.isIsolated = fence?.method === 'command'
       if (fence) return fence
       // The worker may be running again, and a fence on the host is more reliable than a fence command.
@@ -95,8 +94,23 @@ function showFailure({ run }: SwitchJob, error: unknown): string {
  *
  * @returns Undefined if an operator retries the step.
  */
-async function fenceLostHost(job: SwitchJob): Promise<FenceSummary | undefined> {
+async function fenceLostHost(job: SwitchJob, attempts: FenceAttempts): Promise<FenceSummary | undefined> {
+  attempts.byCommand = true
+  while (true) {
+    try {
+      return await awaitCommandOrAttestation(job)
+    } catch (error) {
+      // A confirmation cannot be checked either while the workers refuse the run's target.
+      if (!getTargetChanges(error)) throw error
+      showFailure(job, error)
+      await job.steps.park({ name: STEP_NAME, action: () => fenceByCommand(job.plan), needsOperator: true }, error)
+    }
+  }
+}
+
+async function awaitCommandOrAttestation(job: SwitchJob): Promise<FenceSummary | undefined> {
   const { run, operator, plan } = job
+  let refusal: unknown
   let fence: FenceSummary | undefined
   let problem: string | undefined
   const scope = new CancellationScope()
@@ -105,6 +119,7 @@ async function fenceLostHost(job: SwitchJob): Promise<FenceSummary | undefined> 
       fence = await fenceByCommand(plan)
     } catch (error) {
       if (scope.consideredCancelled) return
+      if (getTargetChanges(error)) refusal = error
       problem = showFailure(job, error)
       operator.showProblem(STEP_NAME, problem)
     }
@@ -114,14 +129,16 @@ async function fenceLostHost(job: SwitchJob): Promise<FenceSummary | undefined> 
     await condition(() => Boolean(fence ?? problem), COMMAND_PATIENCE_MS)
     while (!fence) {
       const slow = `the command that fences ${plan.from} has not finished. The run continues by itself if the command succeeds`
-      const decision = await operator.awaitAttestation(STEP_NAME, problem ?? slow, () => fence !== undefined)
-      if (fence) break
+      if (refusal) throw refusal
+      const decision = await operator.awaitAttestation(STEP_NAME, problem ?? slow, () => Boolean(fence ?? refusal))
+      if (fence || refusal) continue
       if (decision === 'retry') return undefined
       const people = `${decision.actor} and ${decision.secondPerson}`
       run.setStep(STEP_NAME, 'running', `checking whether ${plan.from} is still running`)
-      const contradiction = await probeOldPrimary(plan).catch(
-        tolerate(({ message }) => `Holdfast cannot tell whether ${plan.from} still runs: ${message}`),
-      )
+      const contradiction = await probeOldPrimary(plan).catch((error: unknown) => {
+        if (getTargetChanges(error)) throw error
+        return tolerate(({ message }) => `Holdfast cannot tell whether ${plan.from} still runs: ${message}`)(error)
+      })
       if (fence) break
       if (contradiction === undefined) {
         run.setStep(STEP_NAME, 'done', `confirmed by ${people}`)
@@ -166,19 +183,15 @@ async function finishFence(job: SwitchJob, problem: string): Promise<FenceSummar
  * the run waits. The function then also marks `fence` as unverified and unclean. It probes nothing in a switch that has
  * not been delayed.
  */
-export function watchFence(
-  { run, steps, plan: { group, from, to, toHost } }: SwitchJob,
-  fence: FenceSummary,
-): () => Promise<void> {
+export function watchFence({ run, steps, plan }: SwitchJob, fence: FenceSummary): () => Promise<void> {
+  const { group, from, to, toHost } = plan
   const fencedAt = Date.now()
   const waitedSeconds = run.waitingSeconds
   return async () => {
     if (run.waitingSeconds === waitedSeconds && Date.now() - fencedAt < MAX_FENCE_AGE_MS) return
     const { signs } = await siteWorker(toHost).signsOfLife({ group, site: from, standby: to, brief: true }, from)
     if (signs.length === 0) return
-    if (fence.verified)
-      steps.waive(STEP_NAME, `${from} was started after its fence, so ${to} may lack its later writes`)
-    Object.assign(fence, { verified: false, clean: false })
+    distrustFence({ steps, plan }, fence)
     throw workflowFailure(
       'FENCE_UNVERIFIED',
       `Cannot promote ${to}: ${from} was started again after its fence: ${signs.join('; ')}`,
@@ -191,6 +204,40 @@ export function watchFence(
       },
     )
   }
+}
+
+/**
+ * Verifies the fence with the corrected settings of the sites, in the way in which it was made. Does nothing before the
+ * fence. After the promotion, the old primary may run as a standby, and is only probed.
+ *
+ * @throws FENCE_UNVERIFIED if the old primary runs.
+ */
+export async function verifyFenceAgain(job: SwitchJob): Promise<void> {
+  const { run, steps, plan, fence } = job
+  const { group, from, to, toHost } = plan
+  if (!fence) return
+  await run.step('checkFence', async () => {
+    const isPromoted = (await siteWorker(toHost).identifySite({ group, site: to }, to)).role === 'primary'
+    const problem = isPromoted
+      ? (await isAcceptingWrites(plan)) && `${from} accepts writes`
+      : await probeOldPrimary(plan)
+    if (problem) throw workflowFailure('FENCE_UNVERIFIED', problem, { object: from })
+    if (isPromoted) return
+    if (fence.method === 'command') await fenceByCommand(plan)
+    if (fence.method !== 'stop-instance' || job.isOldHostLost) return
+
+    // A host that was lost after its fence must not block the promotion. Its server still cannot start.
+    const again = await fenceOnHost({ ...job, mode: 'unplanned' }).catch((error: unknown) => {
+      if (!isActivityTimeout(error)) throw error
+    })
+    if (again && again.lsn !== fence.lsn) distrustFence({ steps, plan }, fence)
+  })
+}
+
+/** Records that the old primary has run since its fence. */
+function distrustFence({ steps, plan: { from, to } }: Pick<SwitchJob, 'steps' | 'plan'>, fence: FenceSummary): void {
+  if (fence.verified) steps.waive(STEP_NAME, `${from} was started after its fence, so ${to} may lack its later writes`)
+  Object.assign(fence, { verified: false, clean: false })
 }
 
 function describeFence({ clean, disconnected = [] }: FenceSummary): string {
@@ -310,21 +357,36 @@ function toAttestedFence({ actor, secondPerson, reason }: Attestation): FenceSum
  *
  * @throws PAST_NO_RETURN if the standby is already promoted.
  */
-async function rollBackFence({ run, plan }: SwitchJob, attempts: FenceAttempts): Promise<void> {
+async function rollBackFence({ run, steps, plan }: SwitchJob, attempts: FenceAttempts): Promise<void> {
   const { group, from, fromHost, to, toHost } = plan
   const epoch = plan.epoch + 1
-  const { promoted } = await siteWorker(toHost).revokePromotion({ group, site: to, epoch })
+  const consequence = `Until this step succeeds, ${from} stays stopped, and skipping the step ends the run in that state`
+  const undo = <T>(action: () => Promise<T>, waitsAt?: string[]) => steps.undo('unfence', consequence, action, waitsAt)
+
+  // A standby that runs but does not answer may have another port than the configured one.
+  const revoke = () => siteWorker(toHost).revokePromotion({ group, site: to, epoch })
+  const { promoted } = await undo(revoke, ['STANDBY_UNHEALTHY', 'SOURCE_UNREACHABLE']).catch((error: unknown) => {
+    const { state, failover } = describeAbandonedSwitch(plan)
+    throw workflowFailure(
+      'FENCE_UNVERIFIED',
+      `Cannot undo the fence of ${from}: ${rootFailure(error).reason}. ${state}`,
+      {
+        object: from,
+        next: `make ${to} and its worker reachable with the settings in holdfast.yaml; then, ${failover}`,
+      },
+    )
+  })
   if (promoted) throw workflowFailure('PAST_NO_RETURN', `${to} is promoted`, { object: to })
 
   // One failure does not prevent the other undo.
   const failures: unknown[] = []
   const collect = (error: unknown) => failures.push(error)
   if (attempts.byCommand)
-    await controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from }).catch(collect)
+    await undo(() => controlWith({ scheduleToCloseTimeout: '1m' }).releaseFence({ group, site: from })).catch(collect)
   const hosts = listSiteHosts(plan, from, fromHost).sort(
     (a, b) => Number(isSilent(plan, a)) - Number(isSilent(plan, b)),
   )
-  if (attempts.onHost) await unfenceHosts(hosts, { group, site: from, epoch }).catch(collect)
+  if (attempts.onHost) await undo(() => unfenceHosts(hosts, { group, site: from, epoch })).catch(collect)
   if (failures.length === 0) return
 
   // A fence that never took effect needs no undo.

@@ -31,6 +31,7 @@ type StepDecision = 'retry' | 'skip' | Continuation
 interface OperatorState {
   rejectedBy?: string
   abortedBy?: string
+  isRollingBack?: boolean
   approval?: FailoverPlan['approvals'] & {
     hash: string
     requestedBy: string
@@ -114,6 +115,18 @@ export function createOperatorControl(run: Run) {
   const { throwIfAborted, waitForOperator, waitAtStep } = createWaits(run, state)
 
   return {
+    /** Throws ABORTED if the run was aborted. Unlike `gate`, it never waits. */
+    throwIfAborted,
+
+    /** Lets the rollback of an aborted or paused run wait for operators. Later abort requests are refused. */
+    beginRollback(): void {
+      state.abortedBy = undefined
+      state.isRollingBack = true
+      view.paused = false
+    },
+
+    isRollingBack: (): boolean => Boolean(state.isRollingBack),
+
     /** Waits while the run is paused, and throws ABORTED if it was aborted. Call it before each step. */
     async gate(): Promise<void> {
       throwIfAborted()
@@ -192,7 +205,7 @@ export function createOperatorControl(run: Run) {
       choices: string[],
       isResolved?: () => boolean,
     ): Promise<StepDecision> {
-      const actions = [...choices, ...(view.isIrreversible ? [] : ['abort'])]
+      const actions = [...choices, ...(view.isIrreversible || state.isRollingBack ? [] : ['abort'])]
       return (await waitAtStep(step, problem, actions, isResolved)).decision ?? 'retry'
     },
 
@@ -264,6 +277,7 @@ function registerUpdates(run: Run, state: OperatorState): void {
   })
   handleUpdate(run, 'abort', ({ actor, reason }, refuse) => {
     if (view.isIrreversible) throw refuse('the promotion may have happened', 'PAST_NO_RETURN')
+    if (state.isRollingBack) throw refuse('the run is rolling back already')
     state.abortedBy = `${actor}: ${reason}`
     return 'the run will roll back and end'
   })

@@ -5,10 +5,12 @@
 import { type ActivityOptions, CancellationScope, sleep } from '@temporalio/workflow'
 import type { ApplicationState } from '../../src/contract/application-holds.ts'
 import type { FailoverPlan, PlanStep, ReadinessCheck } from '../../src/contract/failover.ts'
+import { STEPS_PREFIX } from '../../src/contract/run-targets.ts'
 import type { Step } from '../../src/contract/steps.ts'
 import { controlWith, siteWorker } from '../lib/activity-options.ts'
 import { requestApplicationState } from '../lib/application-holds.ts'
 import { isActivityTimeout, tolerate } from '../lib/failure.ts'
+import { getTargets, withTargets } from '../lib/run-context.ts'
 import type { SwitchJob } from './step-runner.ts'
 
 type SwitchMode = SwitchJob['mode']
@@ -188,7 +190,10 @@ export class PlanSteps {
       const input = toStepRef(plan, step, this.#job.mode)
       if (needsUndo) {
         const state = step.hasState ? await stepWorker(step).inspectPlanStep(input, step.name) : undefined
-        run.onRollback(['named', step.name], () => this.#undo(step, input, heldState ?? state))
+        const undo = () => this.#undo(step, input, heldState ?? state)
+        run.onRollback(['named', step.name], () =>
+          steps.undo(['named', step.name], 'This step is not undone yet', undo),
+        )
         needsUndo = false
       }
       if (step.application) {
@@ -238,8 +243,13 @@ export class PlanSteps {
       (await requestApplicationState(step.application.name, input.group, state as ApplicationState))?.holder
     )
       return
+
+    // Resuming a pooler involves no site, so a changed site must not keep its clients waiting.
+    const targets = Object.entries(getTargets() ?? {}).filter(
+      ([key]) => step.maxPauseSeconds === undefined || key.startsWith(STEPS_PREFIX),
+    )
     await stepWorker(step, { retry: { initialInterval: '1s', maximumAttempts: 6 } }).undoPlanStep(
-      { ...input, state },
+      withTargets({ ...input, state }, Object.fromEntries(targets)),
       step.name,
     )
     this.#holds.get(step)?.timer.cancel()

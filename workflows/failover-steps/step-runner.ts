@@ -3,11 +3,14 @@
  * or skips it.
  */
 import { CancellationScope, condition, isCancellation, sleep } from '@temporalio/workflow'
-import type { FailoverPlan } from '../../src/contract/failover.ts'
+import type { FailoverPlan, FenceSummary } from '../../src/contract/failover.ts'
+import type { TargetChange } from '../../src/contract/run-targets.ts'
 import type { Continuation } from '../../src/contract/updates-and-signals.ts'
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import type { RecoveryObjectives } from '../../src/core/measurement.ts'
-import { isActivityTimeout, rootFailure } from '../lib/failure.ts'
+import { getDrillRules } from '../lib/drill-child.ts'
+import { getTargetChanges, isActivityTimeout, rootFailure, toErrorCode, workflowFailure } from '../lib/failure.ts'
+import { isRehearsal } from '../lib/run-context.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
 
@@ -41,6 +44,8 @@ export interface SwitchRequest {
 export interface SwitchJob extends GroupJob, SwitchRequest {
   operator: OperatorControl
   objectives: RecoveryObjectives
+  /** The fence of the old primary, once it is in place. */
+  fence?: FenceSummary
   /** True if the old primary's host was found unreachable. No later step waits for it. */
   isOldHostLost?: boolean
   /** True if the new primary needs a backup, because it has no standby. */
@@ -71,6 +76,10 @@ interface ParkedStep<T> extends RetryOptions {
   action(): Promise<T>
   describe?(result: T): string
   isSkippable?: boolean
+  /** True if the run can take over a corrected target. */
+  canCorrect?: boolean
+  /** True if the step belongs to a rollback, which cannot be cancelled. */
+  isUndo?: boolean
 }
 
 /**
@@ -86,6 +95,14 @@ const RETRY_DELAYS_MS = Array.from({ length: 120 }, (_, index) => Math.round(Mat
 export function createStepRunner(run: Run, operator: OperatorControl | undefined) {
   const guaranteesLost: string[] = []
   let continueUnplanned: ((request: Continuation) => Promise<void>) | undefined
+  let correctTarget: ((changes: TargetChange[]) => Promise<void>) | undefined
+  /** The step that an operator has just retried. Only such a retry, never an automatic one, asks for a correction. */
+  let retriedStep: string | undefined
+
+  /** Sets the function that makes changed settings the run's target. It throws if they are not accepted. */
+  function onCorrect(handler: typeof correctTarget): void {
+    correctTarget = handler
+  }
 
   /**
    * Sets the function that continues a planned switch as an unplanned failover. It is called until it has succeeded
@@ -107,12 +124,23 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
    * Parks the run after `step` failed with `error`. The run stays parked during automatic retries, so an operator can
    * decide at any time. A decision cancels the attempt in progress.
    *
-   * @param refusal - Explains why the last request to continue as an unplanned failover had no effect.
+   * @param refusal - Explains why the last request to correct the target, or to continue as an unplanned failover, had no
+   *   effect.
    * @returns The result of an automatic retry, or the operator's decision.
    */
   async function park<T>(step: ParkedStep<T>, error: unknown, refusal = ''): Promise<{ result: T } | 'retry' | 'skip'> {
     if (!operator || isCancellation(error)) throw error
     const { name } = identifyStep(step.name)
+    step.canCorrect = correctTarget !== undefined
+
+    // An operator who retries a step with a changed configuration asks the run to use that configuration.
+    const changes = retriedStep === name ? getTargetChanges(error) : undefined
+    retriedStep = undefined
+    if (changes && correctTarget) {
+      const problem = await explainFailure(correctTarget(changes))
+      return problem ? park(step, error, `${refusal}. The correction was not accepted: ${problem}`) : 'retry'
+    }
+
     const choices = step.isSkippable ? ['retryStep', 'skipStep'] : ['retryStep']
     if (step.canContinue && continueUnplanned)
       choices[isActivityTimeout(error) ? 'unshift' : 'push']('continueUnplanned')
@@ -138,14 +166,10 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
         return retries
       })
     if (success) return success
+    if (decision === 'retry') retriedStep = name
     if (typeof decision === 'string') return decision
-    try {
-      await continueUnplanned?.(decision)
-    } catch (cause) {
-      const { code, reason } = rootFailure(cause)
-      if (code === 'ABORTED' || isCancellation(cause)) throw cause
-      return park(step, error, `. The switch did not continue as an unplanned failover: ${code}: ${reason}`)
-    }
+    const problem = await explainFailure(continueUnplanned?.(decision))
+    if (problem) return park(step, error, `. The switch did not continue as an unplanned failover: ${problem}`)
     continueUnplanned = undefined
     return 'retry'
   }
@@ -168,7 +192,9 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
     while (true) {
       await operator?.gate()
       try {
-        return await run.step(name, action, { describe })
+        const result = await run.step(name, action, { describe })
+        retriedStep = undefined
+        return result
       } catch (error) {
         const step = { name, action, describe, isSkippable: lostIfSkipped !== undefined, ...options }
         const outcome = (await step.shouldSkip?.(error)) ? 'skip' : await park(step, error)
@@ -189,7 +215,48 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
     options?: RetryOptions,
   ) => skippable(name, undefined, action, describe, options) as Promise<T>
 
-  return { guaranteesLost, waive, onContinue, park, skippable, required }
+  /**
+   * Runs an action of a rollback. Parks the run if the action is refused for a changed target, or fails with one of the
+   * error codes `waitsAt`. A drill does not wait. If an operator skips the step, the action's failure is thrown.
+   *
+   * @param consequence - A sentence without a full stop, which says what the wait means for the service.
+   */
+  async function undo<T>(
+    name: Step,
+    consequence: string,
+    action: () => Promise<T>,
+    waitsAt: string[] = [],
+  ): Promise<T> {
+    while (true) {
+      try {
+        return await action()
+      } catch (error) {
+        const { code, reason } = rootFailure(error)
+        if (!getTargetChanges(error) && !waitsAt.includes(code)) throw error
+        if (operator && !getDrillRules() && !isRehearsal()) {
+          operator.beginRollback()
+          run.setStep(name, 'failed', reason)
+          const outcome = await park({ name, action, isSkippable: true, isUndo: true }, error, `. ${consequence}`)
+          if (typeof outcome === 'object') return outcome.result
+          if (outcome === 'retry') continue
+        }
+        throw workflowFailure(toErrorCode(code), reason, { next: 'correct holdfast.yaml, and undo this step by hand' })
+      }
+    }
+  }
+
+  return { guaranteesLost, waive, onContinue, onCorrect, park, skippable, required, undo }
+}
+
+/** Returns the reason why an operator's request has failed, or undefined if it succeeded. Rethrows the end of the run. */
+async function explainFailure(request: Promise<void> | undefined): Promise<string | undefined> {
+  try {
+    return void (await request)
+  } catch (error) {
+    const { code, reason } = rootFailure(error)
+    if (code === 'ABORTED' || isCancellation(error)) throw error
+    return `${code}: ${reason}`
+  }
 }
 
 /**
@@ -221,12 +288,23 @@ async function retryWithBackoff<T>(run: Run, step: ParkedStep<T>, showProblem: (
 
 const isLeftToOperator = (error: unknown): boolean => rootFailure(error).details.needsOperator === true
 
-function describeProblem<T>({ view }: Run, { isSkippable }: ParkedStep<T>, error: unknown, isRetried: boolean): string {
-  const { code, message } = rootFailure(error)
-  const sentences = [`${code}: ${message.replace(/\.$/, '')}`]
+function describeProblem<T>({ view }: Run, step: ParkedStep<T>, error: unknown, isRetried: boolean): string {
+  const { isSkippable, canCorrect } = step
+  const { code, message, reason } = rootFailure(error)
+  const isChanged = getTargetChanges(error) !== undefined
+  const sentences = [`${code}: ${(isChanged ? reason : message).replace(/\.$/, '')}`]
+
+  // The worker's advice is a new run, which needs the lock of this run.
+  if (isChanged)
+    sentences.push(
+      'If that change is a mistake, revert it in the holdfast.yaml of every worker',
+      canCorrect
+        ? 'If it is right, give it to every worker, and ask the run to use it: holdfast run retry-step <run> <step> --reason <text>'
+        : 'If it is right, start the run again after: holdfast run cancel <run> --reason <text>',
+    )
 
   // The advice for a broken standby is a rebuild, which needs the lock of this run.
-  const end = view.isIrreversible ? isSkippable && 'skip-step <run> <step>' : 'cancel <run>'
+  const end = view.isIrreversible || step.isUndo ? isSkippable && 'skip-step <run> <step>' : 'cancel <run>'
   if (code === 'STANDBY_UNHEALTHY' && end)
     sentences.push(`Before a rebuild, this run must end: holdfast run ${end} --reason <text>`)
 

@@ -1,12 +1,20 @@
 /** The sequence that failover and failback share: fence, drain, promote, redirect clients and test a write. */
-import { CancellationScope } from '@temporalio/workflow'
-import { type DrainSummary, type FenceSummary, listFindings, type SwitchReport } from '../../src/contract/failover.ts'
+import { CancellationScope, isCancellation } from '@temporalio/workflow'
+import {
+  type DrainSummary,
+  type FenceSummary,
+  listFindings,
+  type PromoteSummary,
+  type SwitchReport,
+} from '../../src/contract/failover.ts'
 import { plural } from '../../src/core/format.ts'
 import { measureRecovery } from '../../src/core/measurement.ts'
 import { control, controlWith, siteWorker } from '../lib/activity-options.ts'
-import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
+import { getDrillRules } from '../lib/drill-child.ts'
+import { getTargetChanges, rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
 import { unlessEmpty } from '../lib/run-state.ts'
 import { continueUnplanned } from './continue-unplanned.ts'
+import { correctTarget } from './correct-target.ts'
 import {
   archiveInheritedWal,
   archiveRemainingWal,
@@ -37,6 +45,7 @@ import { joinOtherNodes, recordPromotionOnNodes } from './patroni-nodes.ts'
 export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<SwitchReport> {
   const { run, operator, steps, plan } = job
   job.isOldHostLost = !plan.fromReachable
+  steps.onCorrect((changes) => correctTarget(job, changes))
   if (job.mode === 'planned') {
     steps.onContinue((request) => continueUnplanned(job, request))
     await prepareStop(job)
@@ -48,6 +57,7 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
     const ownSteps = new PlanSteps(job)
     await ownSteps.run('before')
     const fence = await fenceOldPrimarySite(job)
+    job.fence = fence
     const requireFence = watchFence(job, fence)
     clock.mark('fence')
 
@@ -59,10 +69,7 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
     // The point of no return is passed before any irreversible activity is scheduled. Otherwise a lost reply could lead
     // to unfencing the old primary after a promotion.
     await operator.gate()
-    await requireFence().catch((error: unknown) => {
-      // A probe that could not run is repeated before the promotion.
-      if (rootFailure(error).code === 'FENCE_UNVERIFIED') throw error
-    })
+    await checkFence(job, fence, requireFence)
     // The run may have been aborted or cancelled during the probe.
     await operator.gate()
     run.passPointOfNoReturn()
@@ -76,6 +83,23 @@ export async function switchOver(job: SwitchJob, clock: PhaseTimer): Promise<Swi
     const { state, failover } = describeAbandonedSwitch(plan)
     throw workflowFailure(code, `${reason}. ${state}`, { next: failover })
   }
+}
+
+/**
+ * Probes the fence before the point of no return. If the target has changed, the run waits here, where it can still be
+ * rolled back.
+ */
+async function checkFence({ steps }: SwitchJob, fence: FenceSummary, requireFence: () => Promise<void>): Promise<void> {
+  const probe = () =>
+    requireFence().then(
+      () => undefined,
+      (error: unknown) => (getTargetChanges(error) || isCancellation(error) ? Promise.reject(error) : error),
+    )
+  const failure = await probe().catch(() =>
+    steps.required('checkFence', probe, undefined, getPromotionRetryOptions(fence)),
+  )
+  // A probe that could not run is repeated before the promotion.
+  if (rootFailure(failure).code === 'FENCE_UNVERIFIED') throw failure
 }
 
 /**
@@ -108,6 +132,46 @@ async function prepareStop({ run, plan: { group, from: site, fromHost, to } }: S
     )
 }
 
+/**
+ * Promotes the standby. The run can be rolled back again while a worker's refusal is on record for every attempt, and
+ * no other irreversible step has run.
+ */
+function promoteStandby(
+  { run, operator, steps, plan, mode }: SwitchJob,
+  { requireFence, fence, streamed }: { requireFence(): Promise<void>; fence: FenceSummary; streamed?: DrainSummary },
+): Promise<PromoteSummary> {
+  const { group, to, toHost, epoch } = plan
+  const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
+  // Otherwise the run has archived the last WAL or lifted synchronous replication. A drill could lose its lock.
+  let isUntouched = streamed !== undefined && (mode === 'planned' || !plan.synchronous?.names) && !getDrillRules()
+
+  const send = async () => {
+    await requireFence()
+    // Nothing is awaited from here until the activity is scheduled, so no abort request can arrive in between.
+    operator.throwIfAborted()
+    run.passPointOfNoReturn()
+    const pendingFence = fence.verified ? (fence.method === 'command' ? 'command' : undefined) : 'attested'
+    return siteWorker(toHost)
+      .promoteReplica(
+        { group, site: to, epoch, mustReach, attested: !fence.verified, pendingFence },
+        `${to}, epoch ${epoch}`,
+      )
+      .catch((error: unknown) => {
+        // Temporal records only the last attempt of an activity. `canReschedule` says that it was also the first.
+        isUntouched &&= getTargetChanges(error) !== undefined && rootFailure(error).details.canReschedule === true
+        throw error
+      })
+  }
+  const attempt = () =>
+    send().catch((error: unknown) => {
+      if (isUntouched && getTargetChanges(error)) run.returnBeforePointOfNoReturn()
+      throw error
+    })
+  const describe = ({ timeline, isArchiveSkipped }: PromoteSummary) =>
+    `timeline ${timeline}${isArchiveSkipped ? '; restore_command hung, so the standby was restarted and promoted without the archive' : ''}`
+  return steps.required('promoteReplica', attempt, describe, getPromotionRetryOptions(fence))
+}
+
 async function completeSwitchOver(
   job: SwitchJob,
   clock: PhaseTimer,
@@ -125,21 +189,7 @@ async function completeSwitchOver(
 
   run.phase('promote')
   if (mode === 'unplanned') await liftSynchronous(job, to, toHost)
-  const mustReach = streamed && fence.lsn && fence.timeline ? { lsn: fence.lsn, timeline: fence.timeline } : undefined
-  const promote = await steps.required(
-    'promoteReplica',
-    async () => {
-      await requireFence()
-      const pendingFence = fence.verified ? (fence.method === 'command' ? 'command' : undefined) : 'attested'
-      return siteWorker(toHost).promoteReplica(
-        { group, site: to, epoch, mustReach, attested: !fence.verified, pendingFence },
-        `${to}, epoch ${epoch}`,
-      )
-    },
-    ({ timeline, isArchiveSkipped }) =>
-      `timeline ${timeline}${isArchiveSkipped ? '; restore_command hung, so the standby was restarted and promoted without the archive' : ''}`,
-    getPromotionRetryOptions(fence),
-  )
+  const promote = await promoteStandby(job, { requireFence, fence, streamed })
   clock.mark('promote')
   if (mode === 'unplanned') markUnprotected(job)
 

@@ -10,6 +10,7 @@ import {
   TimeoutFailure,
 } from '@temporalio/common'
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
+import type { TargetChange } from '../../src/contract/run-targets.ts'
 import {
   asFailure,
   ERRORS,
@@ -106,6 +107,10 @@ export const fillAdvice = (text: string, step: string): string =>
 /** Returns true if an activity failed because its worker did not start it, or stopped answering. */
 export const isActivityTimeout = (error: unknown): boolean =>
   error instanceof ActivityFailure && error.cause instanceof TimeoutFailure
+
+/** Returns the changed settings for which a worker has refused an activity, or undefined for any other error. */
+export const getTargetChanges = (error: unknown) =>
+  rootFailure(error).details.targetChanges as TargetChange[] | undefined
 
 /**
  * Creates a `catch` handler for a step whose failure must not end the run. The handler rethrows a cancellation, and

@@ -3,7 +3,8 @@ import { upsertMemo, workflowInfo } from '@temporalio/workflow'
 import type { ScratchGroupRef } from '../../activities/rehearsal/scratch-steps.ts'
 import type { SiteOutage } from '../../src/contract/drills.ts'
 import { findActivityGuard } from '../../src/contract/activity-effects.ts'
-import type { RunContext } from '../../src/contract/run-context.ts'
+import { type RunContext, splitRunContext } from '../../src/contract/run-context.ts'
+import type { RunTargets } from '../../src/contract/run-targets.ts'
 
 /**
  * `scratch` is the scratch group whose host runs all activities of a rehearsal's switch, without the production
@@ -36,10 +37,18 @@ const learned: Pick<RunContext, 'targets' | 'acceptsUnappliedConfig'> = {}
 /** Returns the targets that this run or its parent has inspected, if any. */
 export const getTargets = (): RunContext['targets'] => learned.targets ?? readMemo().targets
 
-/** Records the targets that a preview has returned. The first digest of each target stays. */
+/** Records the targets that a preview has returned. The first settings of each target stay. */
 export function addTargets(targets: RunContext['targets']): void {
   if (targets) learned.targets = { ...targets, ...getTargets() }
 }
+
+/** Replaces the targets of this run, after a person has accepted their change. */
+export function setTargets(targets: RunTargets): void {
+  learned.targets = targets
+}
+
+/** Returns an input with which a guarded activity is compared with `targets`, instead of the targets of this run. */
+export const withTargets = <Input>(input: Input, targets: RunTargets): Input => ({ ...input, runContext: { targets } })
 
 /** Lets a worker with an unapplied configuration take the backup of this run. */
 export function acceptUnappliedConfig(): void {
@@ -49,6 +58,7 @@ export function acceptUnappliedConfig(): void {
 /** Adds the context of this run to the input of the activity `name`. */
 export function addRunContext(name: string, input: unknown): unknown {
   const { outage, asOf } = readMemo()
-  const runContext = { outage, asOf, ...(findActivityGuard(name) && { ...learned, targets: getTargets() }) }
+  const { targets = getTargets() } = splitRunContext(input)
+  const runContext = { outage, asOf, ...(findActivityGuard(name) && { ...learned, targets }) }
   return Object.values(runContext).some(Boolean) ? { ...(input as object), runContext } : input
 }

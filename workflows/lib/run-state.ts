@@ -6,6 +6,7 @@ import {
   log,
   setCurrentDetails,
   setHandler,
+  sleep,
   upsertMemo,
   upsertSearchAttributes,
   workflowInfo,
@@ -23,13 +24,16 @@ import { identifyStep, type Step } from '../../src/contract/steps.ts'
 import { asFailure, type ErrorCode } from '../../src/core/errors.ts'
 import { plural } from '../../src/core/format.ts'
 import { formatWarning, toWarnings, type Warning, type WarningId } from '../../src/core/warnings.ts'
-import { fillAdvice, rootFailure } from './failure.ts'
+import { fillAdvice, getTargetChanges, rootFailure, workflowFailure } from './failure.ts'
 import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
 
 /** Temporal logs a warning for a memo of more than 2 kB. */
 const MAX_MEMO_LENGTH = 1_500
 /** A run can warn about each recovery point of a repository, and its result must stay small. */
 const MAX_WARNINGS_PER_KIND = 200
+
+/** How a rollback action that is refused for a changed target is repeated. The run holds its locks meanwhile. */
+const REFUSED_ROLLBACK = { pauseMs: 5_000, limitMs: 600_000 }
 
 /** The texts that the progress display shows for a step. */
 export interface StepOptions<T> {
@@ -66,6 +70,7 @@ export class Run {
   readonly #scope = CancellationScope.current()
   readonly #stepStarts = new Map<string, number>()
   readonly #rollbacks: RollbackAction[] = []
+  readonly #discardedRollbacks: RollbackAction[] = []
   #isDegraded = false
   readonly #unlistedWarnings = new Map<WarningId, number>()
   #waitedMs = 0
@@ -242,8 +247,16 @@ export class Run {
 
   /** Marks the run as irreversible: discards all rollback actions, and refuses later abort requests. */
   passPointOfNoReturn(): void {
-    this.#rollbacks.length = 0
+    this.#discardedRollbacks.push(...this.#rollbacks.splice(0))
     this.view.isIrreversible = true
+    this.refresh()
+  }
+
+  /** Reverses `passPointOfNoReturn`. The history must prove that no irreversible activity has begun since. */
+  returnBeforePointOfNoReturn(): void {
+    this.#rollbacks.unshift(...this.#discardedRollbacks.splice(0))
+    this.view.isIrreversible = false
+    this.trace.irreversibleAt = undefined
     this.refresh()
   }
 
@@ -270,10 +283,11 @@ export class Run {
   rollBack(first = 0): Promise<RollbackFailure[]> {
     return CancellationScope.nonCancellable(async () => {
       const failures: RollbackFailure[] = []
+      const deadline = Date.now() + REFUSED_ROLLBACK.limitMs
       for (const { step, undo, failureCode } of this.#rollbacks.splice(first).reverse()) {
         const { name } = identifyStep(step)
         try {
-          await undo()
+          await this.#undoWhenAccepted(step, undo, deadline)
           this.setStep(step, 'undone')
           this.trace.rollbacks.push({ name })
         } catch (error) {
@@ -285,6 +299,23 @@ export class Run {
       }
       return failures
     })
+  }
+
+  /** Repeats a rollback action while the workers refuse it for a changed target, so that a reverted file takes effect. */
+  async #undoWhenAccepted(step: Step, undo: RollbackAction['undo'], deadline: number): Promise<unknown> {
+    while (true) {
+      try {
+        return await undo()
+      } catch (error) {
+        if (!getTargetChanges(error)) throw error
+        const { reason } = rootFailure(error)
+        if (Date.now() >= deadline)
+          throw workflowFailure('CONFIG_DIFFERS', reason, { next: 'undo this step by hand, then start the run again' })
+        const limit = new Date(deadline).toISOString()
+        this.setStep(step, 'running', `${reason}. The rollback continues if you revert that change before ${limit}`)
+      }
+      await sleep(REFUSED_ROLLBACK.pauseMs)
+    }
   }
 }
 

@@ -1,5 +1,5 @@
 import { afterEach, expect, test, vi } from 'vitest'
-import { digestConfig, digestTarget, listDifferingParts } from '../../../src/config/digests.ts'
+import { describeTarget, digestConfig, listDifferingParts } from '../../../src/config/digests.ts'
 import { parseConfig } from '../../../src/config/load.ts'
 
 afterEach(() => vi.unstubAllEnvs())
@@ -71,7 +71,7 @@ test('compares the URL of another kind of source without its password', async ()
 
 test('the target of a named server is its host and port', async () => {
   const read = (connection: string) =>
-    digestTarget(configure(SHOP, { servers: { spare: { connection } } }), { server: 'spare' })
+    describeTarget(configure(SHOP, { servers: { spare: { connection } } }), { server: 'spare' })
   expect(await read('host=db2 dbname=postgres')).toEqual(await read('host=db2 dbname=template1 user=admin'))
   expect(await read('host=db2')).not.toEqual(await read('host=db3'))
 })

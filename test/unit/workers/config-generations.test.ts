@@ -31,3 +31,21 @@ it('plans the retention after a backup with the current generation', async () =>
   await generations.hold(retention, async () => generations.replace(createGeneration()))
   expect(generations.get(retention)).toBe(next)
 })
+
+it('gives a run the current generation only if its own is unusable', async () => {
+  const [old, next] = [createGeneration(), createGeneration()]
+  const generations = new ConfigGenerations(old)
+  await generations.hold(RUN, async () => generations.replace(next))
+  await generations.renewIf(RUN, async () => false)
+  expect(generations.get(RUN)).toBe(old)
+  await generations.renewIf(RUN, async (generation) => generation === old)
+  expect(generations.get(RUN)).toBe(next)
+})
+
+it.each([true, false])('gives the attempt after a failure the current generation: %s', async (releasesOnFailure) => {
+  const [old, next] = [createGeneration(), createGeneration()]
+  const generations = new ConfigGenerations(old)
+  await generations.hold(RUN, () => Promise.reject(new Error('failed')), { releasesOnFailure }).catch(() => {})
+  generations.replace(next)
+  expect(generations.get(RUN)).toBe(releasesOnFailure ? next : old)
+})

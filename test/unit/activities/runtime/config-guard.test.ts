@@ -8,7 +8,11 @@ import { type RunContext, splitRunContext } from '../../../../src/contract/run-c
 import { inActivity } from '../../../support/activity.ts'
 
 /** Returns a configuration in which the source, the warm standby and the sites are on machines named after `prefix`. */
-function configure(prefix: string) {
+function configure(prefix: string, url = 'https://lb/switch') {
+  const steps = [
+    { type: 'http', name: 'switch', url },
+    { type: 'http', name: 'announce', url: 'https://chat/post' },
+  ]
   const site = (name: string) => ({ host: name, address: `${prefix}-${name}`, dataDir: '/data' })
   const connection = `host=${prefix}-db dbname=shop`
   const config = parseConfig(
@@ -18,17 +22,28 @@ function configure(prefix: string) {
       signing: { keyId: 'a', publicKeys: { a: 'QQ==' } },
       servers: { spare: { connection: `host=${prefix}-spare dbname=postgres` } },
       sources: {
-        shop: { driver: 'postgres-logical', repository: 'hot', connection, warmStandby: { server: 'spare' } },
+        shop: { driver: 'postgres-logical', repository: 'hot', connection, warmStandby: { server: 'spare', steps } },
       },
     }),
     'holdfast.yaml',
   )
-  return { ...config, failoverGroups: { main: { sites: { east: site('east'), west: site('west') } } } }
+  return {
+    ...config,
+    failoverGroups: { main: { sites: { east: site('east'), west: site('west') }, steps: { after: steps } } },
+  }
 }
 
 /** Runs the activity `type` behind the guard. The activity returns its input. */
-function run(type: string, input: object, worker: { prefix?: string; unapplied?: string[] }, context?: RunContext) {
-  const services = { config: configure(worker.prefix ?? 'new'), listUnappliedParts: async () => worker.unapplied ?? [] }
+function run(
+  type: string,
+  input: object,
+  worker: { prefix?: string; url?: string; unapplied?: string[] },
+  context?: RunContext,
+) {
+  const services = {
+    config: configure(worker.prefix ?? 'new', worker.url),
+    listUnappliedParts: async () => worker.unapplied ?? [],
+  }
   return inActivity(() => {
     Object.assign(Context.current().info, { activityType: type })
     return guardActivity(services as unknown as Services, { ...context, input }, async (given) => given)
@@ -74,4 +89,24 @@ test.each([
   const { targets } = splitRunContext(await run(preview, previewed, {}))
   await expect(run(type, input, { prefix: 'old' }, { targets })).rejects.toMatchObject(REFUSED)
   expect(await run(type, input, {}, { targets })).toEqual(input)
+})
+
+test.each([
+  ['describeGroup', GROUP, 'failoverGroups.main.sites.west.address is old-west instead of new-west'],
+  ['previewRestore', SHOP, 'sources.shop is another server than when this run inspected it (it differs in the host)'],
+])('says what differs from the target of %s', async (preview, input, difference) => {
+  const { targets } = splitRunContext(await run(preview, input, {}))
+  await expect(run('stopApplication', {}, { prefix: 'old' }, { targets })).rejects.toThrow(difference)
+})
+
+test.each([
+  ['planSwitch', GROUP, GROUP],
+  ['previewPromotion', SHOP, { group: 'shop', isWarmStandby: true }],
+])('refuses only the step whose settings differ from those that %s has seen', async (preview, previewed, input) => {
+  const { targets } = splitRunContext(await run(preview, previewed, {}))
+  const runOnOld = (type: string, name?: string) =>
+    run(type, { ...input, name }, { url: 'https://old-lb' }, { targets })
+  await expect(runOnOld('runPlanStep', 'switch')).rejects.toMatchObject(REFUSED)
+  await runOnOld('runPlanStep', 'announce')
+  await runOnOld('promoteReplica')
 })
