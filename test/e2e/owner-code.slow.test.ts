@@ -184,6 +184,32 @@ describe('a copy-back', { timeout: 400_000 }, () => {
   })
 })
 
+it("a recovery from WAL leaves out an extension's table whose dump would run the code", {
+  timeout: 400_000,
+}, async () => {
+  // The catalog now looks as if the extension's script had created the table.
+  await asOwner('create table rules (id int); create index on rules ((id + mark())); insert into rules values (1)')
+  await site.cluster.query(
+    `create extension hstore; alter extension hstore add table rules;
+     update pg_extension set extconfig = array['rules'::regclass::oid], extcondition = '{where id > 0}' where extname = 'hstore'`,
+    'orders',
+  )
+  const time = await queryValue(site.cluster.connection(), `select to_json(clock_timestamp()) #>> '{}'`)
+  await site.cluster.query('drop extension hstore', 'orders')
+
+  const { stdout, stderr } = await site.cli(
+    'restore',
+    'orders',
+    '--time',
+    time,
+    '--server',
+    'staging',
+    '--into',
+    'ruled',
+  )
+  expect(stdout, stderr).toMatch(/public.rules.*could run its owner's code as a superuser/)
+})
+
 describe('after the loss of the server', { timeout: 400_000 }, () => {
   it('the unlogged tables get their rows without their triggers, and a table that refuses them is left out', async () => {
     await asOwner('delete from outdated; alter table outdated add check (n > 1)')

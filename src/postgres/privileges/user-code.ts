@@ -21,6 +21,10 @@ const SAFE_FUNCTION_SQL = `p.oid < ${FIRST_USER_OID} and prolang = 12
 const isSafeTypeSql = (oid: string): string => `(${oid} < ${FIRST_USER_OID} or exists (select from pg_type t
   left join pg_type e on e.oid = t.typelem where t.oid = ${oid} and coalesce(e.typtype, t.typtype) in ('b', 'e')))`
 
+/** Returns an SQL condition that is true if no column of the table with this OID has a type that can run code. */
+export const hasOnlySafeTypesSql = (table: string): string =>
+  `not exists (select from pg_attribute where attrelid = ${table} and not ${isSafeTypeSql('atttypid')})`
+
 /**
  * Returns an SQL condition that is true if the text of a `pg_node_tree` is null, or has only safe nodes, functions and
  * types. Its operators must be built in, because the planner may replace an operator with a related one.
@@ -99,8 +103,8 @@ export const isSafeToWriteSql = (tables: string): string => `(${withFamilySql(ta
   select bool_and(relowner in ${SUPERUSERS_SQL}) and ${HAS_ONLY_TRUSTED_CODE_SQL} or bool_and(${IS_SAFE_TO_QUERY_SQL} and not relhasrules
     and ${isSafeExpressionSql(`concat((select string_agg(conbin::text, '') from pg_constraint where conrelid = c.oid),
       (select string_agg(adbin::text, '') from pg_attrdef where adrelid = c.oid))`)}
-    and not exists (select from pg_attribute where attrelid = c.oid and not ${isSafeTypeSql('atttypid')}
-      union all select from pg_trigger where tgrelid = c.oid and not tgisinternal and tgparentid = 0 and (tgrelid <> all(${tables}) or tgqual is not null)
+    and ${hasOnlySafeTypesSql('c.oid')} and not exists (
+      select from pg_trigger where tgrelid = c.oid and not tgisinternal and tgparentid = 0 and (tgrelid <> all(${tables}) or tgqual is not null)
       union all select from pg_constraint where confrelid = c.oid and conrelid not in (table family) and concat(confdeltype, confupdtype) !~ '^[ar]+$'
       union all select from pg_event_trigger join pg_proc p on p.oid = evtfoid where proowner not in ${SUPERUSERS_SQL}))
   from family join pg_class c using (oid))`

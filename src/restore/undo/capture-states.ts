@@ -28,6 +28,7 @@ import type { MistakeSearch } from './search-wal.ts'
 import { listRenames, renameTables, type TableRename } from './renamed-tables.ts'
 import { listTableParts } from './searched-tables.ts'
 import { type ChangedTable, hasHiddenUpdates, saveUpdatedRows } from './updated-rows.ts'
+import { listUnsafeExtensionTables } from '../wal/extension-tables.ts'
 
 /** The states around one commit. Table names are normalized by `unquoteKeywords`. */
 export interface CommitStates {
@@ -148,11 +149,12 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
     if (!name)
       throw errors.notFound(`The server had no database ${plan.source} at ${plan.time}`, { object: plan.source })
 
-    // pg_dump would wait for ever for a table that DDL has locked, and a paused instance cannot rename a table.
+    // pg_dump would wait for ever for a table that DDL has locked, and a paused instance cannot change the catalog.
     let copy = (await ask<boolean>(HAS_LOCKS_SQL)) ? await promoteCopy() : undefined
     const files = await withSession(copy ?? paused, readTableFiles)
     renames = listRenames(files, found.liveTables, request.tables, (file) => hasChangedFile(transaction, file))
-    if (renames.length > 0) copy ??= await promoteCopy()
+    const unsafe = await withSession(copy ?? paused, listUnsafeExtensionTables)
+    if (renames.length + unsafe.length > 0) copy ??= await promoteCopy()
     if (copy) await withSession(copy, (client) => renameTables(client, renames))
 
     const { needed, related, ...names } = await withSession(copy ?? paused, (client) =>

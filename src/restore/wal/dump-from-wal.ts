@@ -27,6 +27,7 @@ import { tryRepositories } from '../../repository/try-repositories.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
 import type { WalRecoveryContext } from './plan-replay.ts'
 import { copyUnloggedRows } from './unlogged-rows.ts'
+import { omitUnsafeExtensionTables } from './extension-tables.ts'
 
 /** The means of a replay, and the directory of its instance. `host` is the database host, if the caller runs there. */
 export type ReplayJob = WalRecoveryContext & DriverContext & { dir: string; host?: string; onCreated?(): Promise<void> }
@@ -180,6 +181,7 @@ export async function dumpDatabase(
   return withOpenDatabase(job, server, name, plan, async (connection, endsAtDrop) => {
     const outcome = { dataTime: findDataTime(server, plan), endsAtDrop: endsAtDrop || undefined }
     const driver = openSource(await loadDriver(config), { source, config, connection, secret: resolveSecret })
+    const unsafe = await withRestoredSession(connection, job.signal, omitUnsafeExtensionTables)
     const { versions } = await driver.preflight(job)
     const unlogged = await withRestoredSession(connection, job.signal, (restored) =>
       queryColumn(restored, UNLOGGED_TABLES_SQL),
@@ -195,6 +197,8 @@ export async function dumpDatabase(
 
     const emptied = createOmissions()
     const next = dumpId && `For their rows at an earlier time, use the dump: holdfast restore ${source} ${dumpId}`
+    const reason = "a query on this table of an extension could run its owner's code as a superuser"
+    emptied.add({ id: 'extension-rows', cause: 'unavailable', reason, next }, unsafe)
     emptied.add(
       { id: 'unlogged-rows', cause: 'unavailable', reason: 'the WAL has no rows of unlogged tables', next },
       unlogged.filter((table) => output.content?.tables[table] && !copied?.tables.includes(table)),
