@@ -254,20 +254,6 @@ test.each([
   })
 })
 
-test('the rollback of a restore waits while the workers refuse it for a changed target', async () => {
-  const targetChanges = [{ target: 'sources.orders', setting: 'port', before: 'a', after: 'b' }]
-  const refuse = async () => {
-    throw nonRetryableFailure('CONFIG_DIFFERS', 'it is another server', 'revert it', { targetChanges })
-  }
-  let attempts = 0
-  const rollBackRestore = async () => (++attempts === 1 ? refuse() : undefined)
-  await stage.play(sourceFakes({ commitRestore: refuse, rollBackRestore }), async () => {
-    const end = await awaitFailureDetails((await restore(LIVE)).result())
-    expect(end.message).not.toContain('Rollback failed')
-    expect(attempts).toBe(2)
-  })
-})
-
 test('the error of a failed restore includes the cleanup steps that failed', async () => {
   const rollBackRestore = async () => {
     throw nonRetryableFailure('SOURCE_UNREACHABLE', 'no route to the server')

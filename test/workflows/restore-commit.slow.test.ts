@@ -1,8 +1,14 @@
-/** Tests the commit step of a restore in place: its journal, and a failover that arrives meanwhile. */
+/** Tests the commit step of a restore in place: its journal, its rollback, and a failover that arrives meanwhile. */
 import type { WorkflowHandle } from '@temporalio/client'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
-import { createGate, FINGERPRINT, sourceFakes } from '../support/workflows/source.ts'
+import {
+  awaitFailureDetails,
+  createGate,
+  FINGERPRINT,
+  nonRetryableFailure,
+  sourceFakes,
+} from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
 
 let stage: Stage
@@ -59,5 +65,19 @@ test('the journal of a commit is removed after its result is recorded', async ()
       'commitRestore',
       'rollBackRestore',
     ])
+  })
+})
+
+test('the rollback of a restore waits while the workers refuse it for a changed target', async () => {
+  const targetChanges = [{ target: 'sources.orders', setting: 'port', before: 'a', after: 'b' }]
+  const refuse = async () => {
+    throw nonRetryableFailure('CONFIG_DIFFERS', 'it is another server', 'revert it', { targetChanges })
+  }
+  let attempts = 0
+  const rollBackRestore = async () => (++attempts === 1 ? refuse() : undefined)
+  await stage.play(sourceFakes({ commitRestore: refuse, rollBackRestore }), async () => {
+    const end = await awaitFailureDetails((await restore(LIVE)).result())
+    expect(end.message).not.toContain('Rollback failed')
+    expect(attempts).toBe(2)
   })
 })
