@@ -80,6 +80,11 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     for (const name of named) getSourceConfig(config, name)
     const { plan, warnings } = await recovery.plan(new Map(Object.entries(points)), options.set)
     warnings.push(...prepared.warnings)
+    if (plan.length === 0 && (options.time ?? options.point ?? options.set) !== undefined)
+      warnings.push({
+        id: 'point-choice',
+        message: `Nothing was restored from the requested moment, because no source in ${recovered.file} waits for its recovery. To recover again, name a new folder with --into`,
+      })
     const rows = plan.map(({ name, point, holders, replay, isVerified = point?.verified }) => [
       ...[name, getSourceConfig(config, name).driver, replay ? formatReplay(replay) : (point?.id ?? 'NONE')],
       ...[

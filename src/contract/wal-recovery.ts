@@ -18,6 +18,8 @@ export interface ReplayPlan {
   time: string
   /** The replay stops at the last commit before this time. */
   stopTime: string
+  /** If true, the replay goes on to the end of the stored WAL, because the server's clock may be ahead. */
+  replaysAll?: true
   /** The stored WAL is known to have every commit up to this time. */
   completeAt?: string
   /** True if the database is known to be gone at `time`. */
@@ -61,6 +63,9 @@ export function describeReplayOutcome(
 
   const isExpected = isLastCommit && (endsAtDrop || (shortfall === undefined && !isDropped))
   if (isExpected || (!endsAtDrop && Date.parse(dataTime) >= Date.parse(time))) return { note, warnings }
+
+  // The replay has its own warning if it stopped before commits that the WAL has.
+  if (!endsAtDrop && !shortfall && warnings.some(({ id }) => id === 'wal-missing')) return { note, warnings }
   const loss = `Any writes of the following ${formatTimeSpan(dataTime, time)} are missing`
   const own: Warning = endsAtDrop
     ? { id: 'point-choice', message: `${source} had been dropped by ${time}` }

@@ -1,7 +1,7 @@
 /** Tests the defaults that use the WAL, and `recover` after the loss of server and worker. The tests build on each other. */
 import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { parse } from 'yaml'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { type Cluster, createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
@@ -171,6 +171,18 @@ describe('a dump that is recovered from WAL', { timeout: 400_000 }, () => {
     expect(await listIds(site.cluster, 'orders', 'sessions')).toEqual([1, 2])
   })
 
+  it("has the last commit, also if the server's clock is ahead", async () => {
+    const now = Date.parse(await readClock())
+    await sql('create table ahead as select 1 as id', 'shop')
+    await site.catchUp()
+
+    // The command runs in this process.
+    vi.useFakeTimers({ toFake: ['Date'], now })
+    const request = ['--offline', '--target', 'end-of-log', '--server', 'staging', '--into', 'ahead']
+    const { stdout, stderr } = await site.cli('restore', 'shop', ...request).finally(() => vi.useRealTimers())
+    expect(await listIds(staging, 'ahead', 'ahead').catch(() => stdout + stderr)).toEqual([1])
+  })
+
   describe('offline', () => {
     let tempDir: string
     const listServers = async () => (await processesIn(tempDir)).map(({ name }) => name)
@@ -281,10 +293,13 @@ describe('after the loss of the server', { timeout: 600_000 }, () => {
 
   it('recover brings all databases to a time with one replay, and one more for a database that was dropped', async () => {
     const server = await startEmptyServer()
-    const { text } = await recover(server, '--time', beforeAttack)
+    const { text, into } = await recover(server, '--time', beforeAttack)
     expect(await listIds(server, 'orders').catch(() => text)).toEqual([3, 100])
     expect(await listIds(server, 'shop')).toHaveLength(5002)
     expect(await listIds(server, 'billing')).toEqual([1, 2])
     expect(text.match(/(?<=whole-server: recover ).*/g)).toEqual(['billing', 'orders and shop'])
+
+    const again = await recover(server, '--time', beforeAttack, '--into', into)
+    expect([again.code, again.text]).toEqual([3, expect.stringContaining('Nothing was restored from the requested')])
   })
 })

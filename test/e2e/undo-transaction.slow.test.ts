@@ -83,6 +83,17 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     )
   })
 
+  it('warns that the rows of an unlogged partition do not come back', async () => {
+    await sql(
+      `create table mixed (id int) partition by list (id); create table kept partition of mixed for values in (1);
+       create unlogged table volatile partition of mixed for values in (2); insert into mixed values (1), (2)`,
+      'drop table mixed',
+    )
+    const { code, text, instance } = await preview('mixed')
+    expect([code, text]).toEqual([3, expect.stringContaining('no row of public.volatile comes back')])
+    await site.cli('instance', 'discard', 'orders', instance)
+  })
+
   it('tries the next candidate for --where, also in a file between two rewrites', async () => {
     await sql(
       'delete from contacts where id > 40',

@@ -125,6 +125,7 @@ async function recoverMoment(job: RestoreJob, walSource: string, moment: Moment)
     timeline,
     repository,
     isDropped,
+    isLastCommit,
     switchWal,
   })
   run.addWarnings(warnings)

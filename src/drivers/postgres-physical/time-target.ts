@@ -141,9 +141,13 @@ export function warnOfSkippedCommits(later: readonly TransactionRecord[], time: 
     count++
   }
   if (count === 0) return undefined
+
+  // A time in the future is refused as a target.
+  const advice =
+    Date.parse(needed) < Date.now() ? `--time ${needed}` : '--target end-of-log, or run holdfast recover without --time'
   return {
     id: 'wal-missing',
-    message: `The recovery lacks at least ${plural(count, 'stored commit')} from before ${time}. They follow a transaction from ${later[0]?.time} in the WAL, so the server's clock must have jumped. To include them, recover with --time ${needed}`,
+    message: `The recovery lacks at least ${plural(count, 'stored commit')} from before ${time}. They follow a transaction from ${later[0]?.time} in the WAL, so the server's clock must have jumped. To include them, restore with ${advice}`,
   }
 }
 

@@ -27,7 +27,7 @@ import type { PlannedSource } from './recover-source.ts'
 export function createWalPlanner(context: WalRecoveryContext, time: string | undefined) {
   const inspectWal = createWalInspector(context)
   const planRoute = createRoutePlanner(context)
-  const moment = { time: time ?? new Date().toISOString() }
+  const moment = { time: time ?? new Date().toISOString(), isLastCommit: time === undefined }
   return async (source: string): Promise<RoutePlan> => {
     if (getTraits(getSourceConfig(context.config, source)).walSource === undefined)
       return { warnings: await warnIfUnlinked(context, source) }
@@ -84,8 +84,8 @@ const formatPointOptions = (dumps: Pick<Suspicion, 'source' | 'dumpId'>[]): stri
   dumps.map(({ source, dumpId }) => (dumpId ? `--point ${source}=${dumpId}` : `--to ${source}=skip`)).join(' ')
 
 /** Databases share a replay unless one was dropped earlier, or its history ends elsewhere. */
-const getReplayKey = ({ base, timeline, stopTime, isDropped, oid }: ReplayPlan): string =>
-  [base.source, base.id, timeline, stopTime, isDropped ? oid : ''].join()
+const getReplayKey = ({ base, timeline, stopTime, replaysAll, isDropped, oid }: ReplayPlan): string =>
+  [base.source, base.id, timeline, stopTime, replaysAll, isDropped ? oid : ''].join()
 
 /** Returns the recovered dumps. At the last commit, a database that is gone has none. */
 async function replayAll(

@@ -176,7 +176,7 @@ export async function restoreFromWal<T>(
 
   const isLastCommit = target?.time === undefined
   const moment = { time: target?.time ?? new Date().toISOString(), timeline: target?.timeline }
-  const request = { ...scope, ...moment, isDropped: route?.cause === 'dropped' }
+  const request = { ...scope, ...moment, isLastCommit, isDropped: route?.cause === 'dropped' }
   const { replay: plan, warnings } = await createRoutePlanner(context)(history, request)
   result.warnings.push(...warnings)
   if (!plan) return result

@@ -14,7 +14,7 @@ import { createMarkedDir } from '../../driver-kit/scratch-dir.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { readTableFiles } from '../../postgres/backup/table-files.ts'
 import { withDatabase } from '../../postgres/connection/conninfo.ts'
-import { type Client, queryValue } from '../../postgres/restore/session-queries.ts'
+import { type Client, queryColumn, queryValue } from '../../postgres/restore/session-queries.ts'
 import { withRestoredSession } from '../../postgres/restore/restore-sessions.ts'
 import { chooseRecoveryPoint, listChoiceWarnings } from '../choose-point.ts'
 import { isOfCluster } from '../history/recovery-history.ts'
@@ -29,6 +29,7 @@ import { listRenames, renameTables, type TableRename } from './renamed-tables.ts
 import { listTableParts } from './searched-tables.ts'
 import { type ChangedTable, hasHiddenUpdates, saveUpdatedRows } from './updated-rows.ts'
 import { listUnsafeExtensionTables } from '../wal/extension-tables.ts'
+import { formatShortList } from '../../core/format.ts'
 
 /** The states around one commit. Table names are normalized by `unquoteKeywords`. */
 export interface CommitStates {
@@ -96,6 +97,7 @@ export async function captureStates(job: ReplayJob, request: CaptureRequest): Pr
       return {
         ...states,
         warnings: [
+          ...states.warnings,
           ...listChoiceWarnings(chosen),
           ...toWarnings('not-checked', request.candidate.isPartial && PARTIAL_WARNING),
         ],
@@ -161,6 +163,7 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
       selectTables(client, request, transaction),
     )
     dumped = needed.map(({ table }) => table.name)
+    states.warnings = await withSession(copy ?? paused, (client) => warnOfUnloggedParts(client, plan.source, needed))
     for (const changed of needed.filter((table) => hasHiddenUpdates(transaction, table))) {
       copy ??= await promoteCopy()
       // Only a truncation loses the rows of the file that it removes.
@@ -188,6 +191,18 @@ async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan:
     states.after = (await dump(connection)).id
   }
   return { states, readBefore, readAfter }
+}
+
+/** Returns a warning if some of the tables have unlogged partitions or children, which are empty after a replay. */
+async function warnOfUnloggedParts(before: Client, source: string, tables: readonly ChangedTable[]) {
+  const sql = `select oid::regclass::text from pg_class where oid = any($1::regclass[]) and relpersistence = 'u' order by 1`
+  const parts = await queryColumn(
+    before,
+    sql,
+    tables.flatMap(({ table }) => table.tree),
+  )
+  const message = `The WAL has no rows of unlogged tables, so no row of ${formatShortList(parts)} comes back. To get them, restore the table from a dump of before the mistake: holdfast point list ${source}`
+  return toWarnings('not-restored', parts.length > 0 ? message : undefined)
 }
 
 const hasChangedFile = ({ files, removed }: WalTransaction, file: number): boolean =>

@@ -61,13 +61,15 @@ export async function openPoint(job: ReplayJob, { source, id, repository }: Repl
   return found
 }
 
+const END_OF_TIME = '9999-01-01T00:00:00Z'
+
 /**
  * Restores the base backup of a plan into `job.dir`, and replays its WAL. Replaces an earlier instance there. If the
  * base backup is damaged, uses its replicas. Remove the instance with {@link removeServer}.
  */
 export function replayServer(job: ReplayJob, plan: ReplayPlan): Promise<ReplayedServer> {
   const { dir, onCreated } = job
-  const to = { time: plan.stopTime, timeline: plan.timeline, acceptsEarlierEnd: true }
+  const to = { time: plan.replaysAll ? END_OF_TIME : plan.stopTime, timeline: plan.timeline, acceptsEarlierEnd: true }
   return withBaseBackup(job, plan.base, async (base, driver) => {
     // A paused instance would keep the locks of the transactions that were open at the target.
     const request = {

@@ -25,6 +25,8 @@ export interface MomentRequest extends RepositoryScope {
   /** ISO 8601. */
   time: string
   timeline?: number
+  /** True if the request names no time, so that `time` is the present. */
+  isLastCommit?: boolean
   /** True if the live server is known to lack the database. */
   isDropped?: boolean
   /** True if the live server has just archived its current segment. */
@@ -77,7 +79,7 @@ async function planRoute(
 
 function describeReplay(
   { source, points }: RecoveryHistory,
-  { time, isDropped, isSwitched }: MomentRequest,
+  { time, isDropped, isSwitched, isLastCommit }: MomentRequest,
   window: HistoryWindow | undefined,
 ): Omit<ReplayPlan, 'base' | 'timeline'> {
   const database = { source, name: findDatabaseName(points), oid: window?.oid }
@@ -94,6 +96,7 @@ function describeReplay(
   return {
     ...{ ...database, time, completeAt },
     stopTime: isCut ? to.time : time,
+    replaysAll: (isLastCommit && endReason === 'last-commit' && !isCut) || undefined,
     isDropped: isDropped || Date.parse(droppedBy) <= Date.parse(time),
     shortfall: endReason === 'last-commit' || endReason === 'drop' ? undefined : describeWindowEnd(window),
   }

@@ -15,6 +15,11 @@ it('warns of commits from before the target that follow a much later one, with a
   })
 })
 
+it('advises the end of the WAL if only a time in the future includes them', () => {
+  const future = { lsn: 0n, time: '2999-01-01T00:00:00.000000Z', isCommit: true }
+  expect(warnOfSkippedCommits([future, ...toRecords('09:00.000000')], TARGET)?.message).toContain('--target end-of-log')
+})
+
 it('does not warn of concurrent commits, or of rollbacks', () => {
   expect(warnOfSkippedCommits(toRecords('10:00.000200', '09:59.999900'), TARGET)).toBeUndefined()
   const rollback = { lsn: 9n, time: at('09:00.000000'), isCommit: false }
