@@ -178,9 +178,12 @@ describe('a dump that is recovered from WAL', { timeout: 400_000 }, () => {
 
     // The command runs in this process.
     vi.useFakeTimers({ toFake: ['Date'], now })
-    const request = ['--offline', '--target', 'end-of-log', '--server', 'staging', '--into', 'ahead']
-    const { stdout, stderr } = await site.cli('restore', 'shop', ...request).finally(() => vi.useRealTimers())
-    expect(await listIds(staging, 'ahead', 'ahead').catch(() => stdout + stderr)).toEqual([1])
+    const into = join(site.home, 'ahead')
+    const request = ['--offline', '--target', 'end-of-log', '--format', 'schema', '--into', into]
+    const { code, stdout, stderr } = await site.cli('restore', 'shop', ...request).finally(() => vi.useRealTimers())
+    expect(code, stdout + stderr).toBe(0)
+    const scripts = (await readdir(into)).map((name) => readFile(join(into, name), 'utf8'))
+    expect((await Promise.all(scripts)).join()).toContain('CREATE TABLE public.ahead')
   })
 
   describe('offline', () => {

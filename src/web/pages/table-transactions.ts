@@ -15,6 +15,12 @@ import { tableHistoryUrl } from './table-changes.ts'
 
 const TITLE = 'Largest transactions'
 
+function renderSearchButton(source: string, table: string, isFurther: boolean): string {
+  const label = isFurther ? 'Search further back' : 'Search the WAL'
+  const input: Record<string, string> = isFurther ? { further: 'true' } : {}
+  return postForm(tableHistoryUrl(source, table), label, input, '', isFurther ? 'second' : 'primary')
+}
+
 /** Renders the panel before a search: with the button that starts one, if the user may. */
 export const renderSearchOffer = (source: string, table: string, person: Principal): string =>
   panel(
@@ -22,7 +28,7 @@ export const renderSearchOffer = (source: string, table: string, person: Princip
     canCause(person, 'probes')
       ? [
           html`<p>The WAL shows which transactions deleted or updated the most rows. The audit log records the search under your name.</p>`,
-          postForm(tableHistoryUrl(source, table), 'Search the WAL', {}, '', 'primary'),
+          renderSearchButton(source, table, false),
         ]
       : html`<p>An operator can search the WAL for the transactions that deleted or updated the most rows.</p>`,
   )
@@ -56,7 +62,7 @@ export function renderTransactions(
     formatRowCount(rows),
     transactions.toLocaleString('en'),
   ])
-  const further = postForm(tableHistoryUrl(source, table), 'Search further back', { further: 'true' })
+  const further = renderSearchButton(source, table, true)
   return panel(TITLE, [
     found.candidates.length > 0
       ? renderTable(TITLE, ['Committed', 'Change', 'Actions'], found.candidates.map(renderRow))
