@@ -133,7 +133,7 @@ describe('request validation', () => {
       ).toMatchObject({
         code: 'INPUT_INVALID',
         message: 'Cannot restore photos with "time": the bucket driver does not support this option',
-        next: `remove the option; supported options: ${target === 'in-place' ? 'parts, into, mode' : 'parts, skipUnrestorable'}`,
+        next: `remove the option; supported options: ${target === 'in-place' ? 'parts, patterns, into, mode' : 'parts, patterns, skipUnrestorable'}`,
       })
     },
   )
