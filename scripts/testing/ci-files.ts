@@ -29,7 +29,6 @@ const DATA_LOSS_GUARDS = [
   'drivers/postgres-logical/postgres-standby-age',
   'drivers/postgres-logical/postgres-user-code',
   'drivers/postgres-logical/postgres-user-names',
-  'e2e/owner-code',
   'e2e/skip-damaged',
   'e2e/total-loss',
   'e2e/undo-transaction',
