@@ -61,6 +61,7 @@ import type { BackupFormat } from '../../src/core/records/driver-results.ts'
 import { isAbandonedPoint } from '../../src/core/points/forked-history.ts'
 import { toWarnings } from '../../src/core/warnings.ts'
 import { limitPreflights, type PreflightInput, runPreflight } from './preflight.ts'
+import { findEventsConfig } from '../../src/config/lookup.ts'
 import { listWalSourceCandidates } from '../../src/config/wal-source.ts'
 
 /** Where and how the activities of a source run. Without `host`, any data worker runs them. */
@@ -94,6 +95,8 @@ export interface ResolvedSource {
   lacksReplay?: true
   /** With `lacksReplay`, the physical source that archives the WAL of the same server. */
   walSource?: string
+  /** True for an event store, whose target event selects the recovery point. Set only for a restore. */
+  hasEvents?: true
   /** True if the source lacks `walSource`, although the configuration has a physical source. */
   mayHaveUnlinkedWal?: true
   /** The objectives of a restore. Set only if `resolveSource` was called with `repositoryOnly` or `inPlace`. */
@@ -264,13 +267,14 @@ export function createBackupActivities(services: Services) {
 async function describeReplay(
   { config }: Services,
   source: string,
-): Promise<Pick<ResolvedSource, 'lacksReplay' | 'walSource' | 'mayHaveUnlinkedWal'>> {
+): Promise<Pick<ResolvedSource, 'lacksReplay' | 'walSource' | 'mayHaveUnlinkedWal' | 'hasEvents'>> {
   const settings = getSourceConfig(config, source)
-  if ((await loadDriver(settings)).pointInTime?.plan) return {}
+  const hasEvents = findEventsConfig(config, source) && true
+  if (!hasEvents && (await loadDriver(settings)).pointInTime?.plan) return {}
   const mayHaveUnlinkedWal = listWalSourceCandidates(config, source).length > 0 || undefined
   // A drill without a site may lack the physical source.
   const { walSource = '' } = getTraits(settings)
-  return { lacksReplay: true, walSource: config.sources[walSource] && walSource, mayHaveUnlinkedWal }
+  return { lacksReplay: true, walSource: config.sources[walSource] && walSource, mayHaveUnlinkedWal, hasEvents }
 }
 
 const DUE_CHECK_CACHE_MS = 3_600_000

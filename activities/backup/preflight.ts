@@ -54,9 +54,7 @@ export async function runPreflight(
   const driver = await services.driver(source, context.host, undefined, repository)
   const { checks, estimateBytes, versions } = await driver.preflight(context)
   const failed = checks.filter(({ ok }) => !ok)
-  const blocking = failed.filter(
-    ({ required, allowsSafetyBackup }) => required && !(allowsSafetyBackup && kind === 'pre_restore'),
-  )
+  const blocking = failed.filter(({ required }) => required)
   if (blocking.length > 0)
     throw errors.sourceUnfit(
       `Cannot back up ${source}: ${blocking.map(({ name, detail }) => `${name}: ${detail}`).join('; ')}`,

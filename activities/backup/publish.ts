@@ -3,6 +3,7 @@ import { describeShortLock, extendLocks, LOCK_EXTENSION_VALID_MS } from '../../s
 import { listOwnerIds, parsePointKey } from '../../src/repository/catalog/layout.ts'
 import { readStagedBackup } from '../../src/repository/catalog/pending-backup.ts'
 import { findBackupInterval, findVerificationInterval } from '../../src/config/merge-retention-settings.ts'
+import { findEventsConfig } from '../../src/config/lookup.ts'
 import { advanceGap } from '../../src/core/retention/backup-gap.ts'
 import { errors } from '../../src/core/errors.ts'
 import { isRegularBackup, type PointKind } from '../../src/core/points/ids.ts'
@@ -101,7 +102,8 @@ export function createPublishActivities(services: Services) {
       // An imported backup says nothing about the current size of the source, nor does one of another server.
       const threshold = staged.imported || staged.unappliedConfig ? undefined : parseShrinkThreshold(shrinkThreshold)
       const measured = { ...described, source, kind, driver, label: staged.reference?.label }
-      const guard = await checkSize(catalog, { ...measured, counters: staged.consistency.counters }, points, threshold)
+      const backup = { ...measured, counters: staged.consistency.counters }
+      const guard = await checkSize(catalog, backup, points, threshold, findEventsConfig(config, source))
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
       const parents = staged.delta?.parents ?? [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
       // The locks were first extended when the base was selected.

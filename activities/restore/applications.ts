@@ -1,13 +1,14 @@
 /** Activities that stop and start the dependent applications of a source and rebuild its projections. */
-import { getConfigEntry } from '../../src/config/lookup.ts'
-import { type Config, isDump } from '../../src/config/schema.ts'
+import { findEventsConfig, getConfigEntry } from '../../src/config/lookup.ts'
+import type { Config } from '../../src/config/schema.ts'
 import type { ApplicationState } from '../../src/contract/application-holds.ts'
 import { openApplication } from '../../src/applications/application.ts'
 import { rebuildProjection } from '../../src/applications/rebuild-projection.ts'
 import { resolveSecret } from '../../src/util/settings/secrets.ts'
-import type { ProjectionResult } from '../../src/contract/results.ts'
+import type { ProjectionResult } from '../../src/contract/projection.ts'
 import { errors } from '../../src/core/errors.ts'
 import { openProjectorWatermarks } from '../../src/postgres/event-store/projector-progress.ts'
+import { requireCompleteRebuild } from '../../src/postgres/event-store/shared-projectors.ts'
 import { withClient } from '../../src/postgres/connection/client.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
@@ -76,9 +77,13 @@ export function createApplicationActivities(services: Services) {
           onProgress,
         }
         const { watermark } = configured
+        for (const source of Object.keys(config.sources)) {
+          const events = findEventsConfig(config, source)
+          const projector = watermark?.source === source ? watermark.projector : undefined
+          if (events) requireCompleteRebuild({ source, events }, projection, projector)
+        }
         if (!watermark) return { projection, ...(await rebuildProjection(request)) }
-        const source = getSourceConfig(config, watermark.source)
-        const events = isDump(source) ? source.events : undefined
+        const events = findEventsConfig(config, watermark.source)
         if (!events)
           throw errors.configInvalid(`Cannot rebuild ${projection}: ${watermark.source} has no events section`, {
             object: projection,

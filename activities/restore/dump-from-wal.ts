@@ -8,6 +8,9 @@ import {
 } from '../../src/contract/wal-recovery.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Warning } from '../../src/core/warnings.ts'
+import { findEventsConfig } from '../../src/config/lookup.ts'
+import { findLogShortfall } from '../../src/postgres/event-store/event-log.ts'
+import { listTableTransactions } from '../../src/restore/undo/search-wal.ts'
 import { readHistory } from '../../src/monitoring/status/read-history.ts'
 import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
 import { chooseDefaultRoute, type DefaultRoute, type LiveDatabase } from '../../src/restore/history/choose-route.ts'
@@ -33,6 +36,8 @@ interface DumpRequest {
   replay: ReplayPlan
   instance: string
   fillsUnlogged: boolean
+  /** The event to which the restore will rewind the dump of an event store. */
+  sequence?: number
   /** The reserved recovery point. If absent, the dump goes to a temporary repository on this worker. */
   point?: RecoveryPointRef
   /** Set by `guardActivity`. */
@@ -44,7 +49,12 @@ interface RecoveredDump extends RecoveryPointRef, ReplayOutcome {
   staged?: { attempt: number; digest: string }
   /** The data worker that has the temporary repository. */
   host?: string
+  /** True if the dump cannot be rewound to the requested event. */
+  lacksEvent?: boolean
 }
+
+/** Each further removal of events costs a replay. */
+const MAX_REMOVALS = 3
 
 /** Creates the activities. */
 export function createWalDumpActivities(services: Services) {
@@ -69,6 +79,19 @@ export function createWalDumpActivities(services: Services) {
       const { history, isSwitched } = await readCurrentHistory(services, { ...query, host })
       return createRoutePlanner(options)(history, { ...query, host, isSwitched })
     }),
+
+    /** Returns the moments (ISO 8601) just before the last transactions that removed events from a log, newest first. */
+    findEventRemovals: withContext(
+      async (query: { source: string; repository?: string }, context): Promise<string[]> => {
+        const tables = [findEventsConfig(services.config, query.source)?.table ?? '']
+        const search = await listTableTransactions({ ...options, ...context }, { ...query, tables })
+        if (!search || search.problem !== undefined) return []
+        return search.candidates
+          .filter(({ deleted, ddl }) => deleted > 0 || ddl === 'truncated' || ddl === 'dropped')
+          .slice(0, MAX_REMOVALS)
+          .map(({ time }) => new Date(Date.parse(time) - 1).toISOString())
+      },
+    ),
 
     /** Replays the WAL, dumps the database and removes the instance. Must run on that same host. */
     dumpFromWal: withContext(async (request: DumpRequest, context): Promise<RecoveredDump> => {
@@ -112,13 +135,14 @@ export async function readCurrentHistory(
 }
 
 async function replayAndDump(services: Services, job: ReplayJob & AttemptContext, request: DumpRequest) {
-  const { source, replay, point, fillsUnlogged } = request
+  const { source, replay, point, fillsUnlogged, sequence } = request
   const server = await replayDatabase(job, replay)
   const outcome: ReplayOutcome = { dataTime: replay.time }
   const dump = async (id: string, sink: ArtifactSink) => {
     const staged = await dumpDatabase(job, server, replay, { id, sink, attempt: job.attempt, fillsUnlogged })
     const { dataTime, endsAtDrop } = staged.consistency
-    Object.assign(outcome, { dataTime, endsAtDrop, warnings: staged.warnings })
+    const lacksEvent = sequence === undefined ? undefined : findLogShortfall(staged, sequence) !== undefined
+    Object.assign(outcome, { dataTime, endsAtDrop, lacksEvent, warnings: staged.warnings })
     return staged
   }
   if (point) {

@@ -26,6 +26,7 @@ sources:
     restore: { connection: "${file:/run/secrets/nexus-restore-dsn}" } # a superuser, for restores in place
     repository: near
     replicas: [far]
+    walSource: nexus-wal # for the events since the last dump
     events:
       table: event_core.event_log
       sequence: global_seq

@@ -8,7 +8,8 @@
 import { setTimeout as delay } from 'node:timers/promises'
 import type { ProjectionConfig } from './config.ts'
 import { errors } from '../core/errors.ts'
-import { toWarnings, type Warning } from '../core/warnings.ts'
+import type { ProjectionResult, RebuildEvidence } from '../contract/projection.ts'
+import { toWarnings } from '../core/warnings.ts'
 import { parseDurationMs } from '../core/format.ts'
 import { ANSWER_EXIT_CODES } from './application.ts'
 import { requestText } from '../util/network/http.ts'
@@ -50,11 +51,8 @@ export interface ProjectionRebuild {
   onProgress(progress: { phase: string }): void
 }
 
-/** The last response body of the API, and a warning if nothing confirms the rebuild. */
-export interface RebuildOutcome {
-  response: Record<string, unknown>
-  warnings?: Warning[]
-}
+/** The last response body of the API, and the signs that confirm the rebuild, or else a warning. */
+export type RebuildOutcome = Omit<ProjectionResult, 'projection'>
 
 interface RebuildRequest {
   url: string
@@ -115,11 +113,23 @@ export async function rebuildProjection(rebuild: ProjectionRebuild): Promise<Reb
     response = await runRequest(rebuild, request, { deadline, isOnly: requests.length === 1 })
   if (!config.watermark && !config.status) {
     const warning = `the rebuild of ${name} was accepted, but may not have finished: set watermark, status or check in projections.${name}`
-    return { response, warnings: config.check ? undefined : toWarnings('not-checked', warning) }
+    return config.check
+      ? { response, evidence: { isChecked: true } }
+      : { response, warnings: toWarnings('not-checked', warning) }
   }
   const [check] = await readCheck(rebuild)
   if (check && !hasEnded(check)) throw rebuildError(rebuild, `has ended, but ${check.description}`)
-  return { response }
+  return { response, evidence: collectEvidence(rebuild, requests) }
+}
+
+function collectEvidence({ config, watermarks }: ProjectionRebuild, requests: RebuildRequest[]): RebuildEvidence {
+  const streams = requests.flatMap((request) => request.streams)
+  const last = streams.toSorted((a, b) => Number(b.lastEvent - a.lastEvent))[0]?.lastEvent
+  return {
+    watermarks: watermarks && { projector: watermarks.projector, count: streams.length, lastEvent: String(last) },
+    isReported: config.status && true,
+    isChecked: config.check && true,
+  }
 }
 
 /**

@@ -1,4 +1,5 @@
 /** Lookups in the configuration: entries by name, and the repositories and WAL archives that belong to a source. */
+import type { EventsConfig } from '../postgres/dump-config.ts'
 import { errors, type HoldfastError } from '../core/errors.ts'
 import { kindOfSchedule } from '../core/points/ids.ts'
 import { suggestName } from '../core/spelling.ts'
@@ -276,3 +277,9 @@ export const getMemberName = (member: string | { name: string }): string =>
 
 /** The source with which `holdfast init` backs up the configuration file. */
 export const CONFIG_SOURCE = 'holdfast-config'
+
+/** Returns the section `events` of a source, or undefined if the source is no event store. */
+export function findEventsConfig(config: Config, source: string): EventsConfig | undefined {
+  const settings = config.sources[source]
+  return settings && 'events' in settings ? settings.events : undefined
+}

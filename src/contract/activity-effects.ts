@@ -158,6 +158,7 @@ export const ACTIVITY_EFFECTS = {
   searchBackups: 'changes-own-work',
   undoTransaction: 'changes-own-work',
   findEarlierMistake: 'changes-own-work',
+  findEventRemovals: 'changes-own-work',
   discardInstance: 'changes-own-work',
   keepInstance: 'changes-own-work',
   removeUnusedInstance: 'changes-own-work',

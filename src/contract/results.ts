@@ -1,4 +1,5 @@
 /** Result types of the workflows, shared by the CLI, parent workflows and readers of the workflow history. */
+import type { ProjectionResult } from './projection.ts'
 import type { UndoneTransaction } from './undo.ts'
 import type { PointKind } from '../core/points/ids.ts'
 import type { RecoveryMeasurement } from '../core/measurement.ts'
@@ -293,13 +294,6 @@ export interface MigrationResult {
   output: string
   seconds: number
   warnings: Warning[]
-}
-
-export interface ProjectionResult {
-  projection: string
-  response: Record<string, unknown>
-  /** Set if Holdfast did not observe the rebuild. */
-  warnings?: Warning[]
 }
 
 /** The result of removing a restored instance. */

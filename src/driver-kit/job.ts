@@ -136,10 +136,6 @@ export interface SourcePreflightCheck extends HealthCheckResult {
    * regardless.
    */
   isAdvice?: boolean
-  /**
-   * If true, a failure does not block the safety backup of a restore in place, because that restore may be the repair.
-   */
-  allowsSafetyBackup?: boolean
 }
 
 /** The parameters of one backup attempt. */

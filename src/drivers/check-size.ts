@@ -2,18 +2,27 @@
 import type { Repair } from '../core/records/repair.ts'
 import type { Manifest, PointSummary, TableWatch } from '../core/records/schemas.ts'
 import { listRepairs } from '../core/points/repairs.ts'
-import { checkShrink, listComparableBackups, type MeasuredPoint, type TableFindings } from '../core/retention/shrink.ts'
-import { countRootRows, findRootTable } from '../core/points/table-history.ts'
+import {
+  checkShrink,
+  findUnacceptedShrink,
+  listComparableBackups,
+  type MeasuredPoint,
+  type TableFindings,
+} from '../core/retention/shrink.ts'
+import { countRootRows, findRootTable, type RowCounts } from '../core/points/table-history.ts'
 import { findAcceptedSize, isRoutineDecline, selectBaseline, watchTables } from '../core/retention/table-shrinks.ts'
 import { ignoreErrorCodes } from '../core/errors.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import { groupCounters } from '../core/points/table-activity.ts'
 import { watchWrites } from '../core/retention/table-changes.ts'
 import { isRegularBackup } from '../core/points/ids.ts'
+import type { EventsConfig } from '../postgres/dump-config.ts'
+import { listDerivedPatterns, listResetPatterns } from '../postgres/event-store/derived-tables.ts'
+import { matchesTable } from '../postgres/event-store/lenses.ts'
 import { omitWorkTables } from '../postgres/backup/work-objects.ts'
 
 type NewBackup = MeasuredPoint &
-  Pick<Manifest, 'source' | 'content' | 'versions'> &
+  Pick<Manifest, 'source' | 'content' | 'versions' | 'inventory'> &
   Pick<Manifest['consistency'], 'counters'>
 
 /**
@@ -22,12 +31,14 @@ type NewBackup = MeasuredPoint &
  *
  * @param points - The published recovery points of the source.
  * @param threshold - A loss of more than this fraction (0 to 1) is a shrink. If undefined, no new shrink is detected.
+ * @param events - The settings of an event store, whose rewinds and rebuilds are no accidents.
  */
 export async function checkSize(
   catalog: Pick<Catalog, 'findManifest'>,
   backup: NewBackup,
   points: readonly PointSummary[],
   threshold: number | undefined,
+  events?: EventsConfig,
 ): Promise<Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo' | 'tableWatch'>> {
   const { source, id, kind, createdAt, versions } = backup
   const content = backup.content && omitWorkTables(backup.content, { versions })
@@ -45,6 +56,7 @@ export async function checkSize(
       rows: countRootRows(counted),
       counters: groupCounters(counted, manifest.consistency.counters),
       watch: manifest.tableWatch,
+      resetPatterns: events ? listResetPatterns(events, manifest, backup) : [],
       hasWorkTables: Object.keys(counted.tables).length < Object.keys(manifest.content.tables).length,
     }
   }
@@ -53,17 +65,25 @@ export async function checkSize(
     content && threshold !== undefined && isRegularBackup({ kind }) ? await readCounts(earlier[0]?.id) : undefined
   if (!content || !previous || threshold === undefined) return checkShrink(backup, points, threshold)
 
+  // A person has confirmed the loss of a rewind, so the first backup after it sets the new size.
+  const repairs = listRepairsSince(previous.at, backup, points)
+  if (repairs.some(({ rewoundTo }) => rewoundTo !== undefined) && !findUnacceptedShrink(points))
+    return { shrinkAcceptedUpTo: createdAt }
+
+  // A lens may shrink together with its watermarks, and a rebuild rewrites all its rows.
   const rows = countRootRows(content)
   const current = { id, at: createdAt, rows, counters: groupCounters(content, backup.counters) }
   const compared = { current, previous, acceptedUpTo: findAcceptedSize(points) }
   const sizes = await watchTables({
     ...compared,
+    previous: { ...previous, rows: omitTables(previous.rows, previous.resetPatterns) },
     threshold,
     readBaseline: () => readCounts(selectBaseline(earlier, createdAt)?.id),
     repairedAt: kind === 'post_restore' ? createdAt : listRepairs(points)[0]?.at,
   })
-  const repairs = listRepairsSince(previous.at, backup, points)
-  const tableWatch: TableWatch = { ...sizes, writes: watchWrites({ ...compared, shrinks: sizes.shrinks, repairs }) }
+  const written = { ...current, rows: omitTables(rows, events ? listDerivedPatterns(events) : []) }
+  const writes = watchWrites({ ...compared, current: written, shrinks: sizes.shrinks, repairs })
+  const tableWatch: TableWatch = { ...sizes, writes }
 
   // Whether a queue explains a new shrink of the whole source depends on the backup that the source was compared with.
   const tables: TableFindings = { rows, shrinks: tableWatch.shrinks }
@@ -80,8 +100,24 @@ export async function checkSize(
     return compare(others.map((point) => (point === inflated ? { ...point, sizeBytes: 0 } : point)))
   }
   const { checked, reference } = await compare(points)
-  const isRoutine = reference && isRoutineDecline(reference.rows, rows, tableWatch, threshold)
+  const isRoutine =
+    reference &&
+    (isRoutineDecline(reference.rows, rows, tableWatch, threshold) || isOnlyReset(reference, rows, threshold))
   return { ...(isRoutine ? checkShrink(backup, points, undefined, tables) : checked), tableWatch }
+}
+
+const omitTables = (rows: RowCounts, patterns: readonly string[]): RowCounts =>
+  patterns.length > 0 ? new Map([...rows].filter(([table]) => !matchesTable(patterns, table))) : rows
+
+/** Returns true if lenses were reset since the backup `reference`, and the other tables have kept most of their rows. */
+function isOnlyReset(
+  reference: { rows: RowCounts; resetPatterns: string[] },
+  rows: RowCounts,
+  threshold: number,
+): boolean {
+  const { resetPatterns } = reference
+  const sum = (counts: RowCounts) => [...omitTables(counts, resetPatterns).values()].reduce((a, b) => a + b, 0)
+  return resetPatterns.length > 0 && sum(rows) >= sum(reference.rows) * (1 - threshold)
 }
 
 /** Lists the repairs between the time `since` and a new backup, with the root table in place of each partition. */

@@ -228,7 +228,6 @@ function checkParts(source: LogicalSettings, refuse: (key: string, message: stri
     refuse('parts', 'add "database": no other part can be restored without it')
   if (source.events) {
     if (source.warmStandby) refuse('warmStandby', 'remove it: an event store cannot have a warm standby')
-    if (source.walSource) refuse('walSource', 'remove it: an event store is restored to a moment by its events')
     for (const key of ['schemas', 'tables', 'excludeTables'] as const)
       if (source[key]) refuse(key, 'remove it: an event store is always backed up as a whole')
     return

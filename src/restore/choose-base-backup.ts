@@ -61,7 +61,12 @@ async function selectInRepository(
   among: readonly string[] | undefined,
 ) {
   const { source } = lister
-  const candidates = points.filter(({ id }) => id === (onlyId ?? id) && (among?.includes(id) ?? true))
+  // On an abandoned timeline or another server, the same number can name another event.
+  const isForeign = ({ fork }: PointSummary) =>
+    target.sequence !== undefined && (fork?.state === 'abandoned' || fork?.state === 'unapplied')
+  const candidates = points.filter(
+    (point) => point.id === (onlyId ?? point.id) && (among?.includes(point.id) ?? true) && !isForeign(point),
+  )
   if (candidates.length === 0) checkNewerPoints(problems, undefined)
   if (candidates.length === 0 && among)
     throw errors.targetOutOfRange(`${repository} has no base backup of ${source} from before that moment`)

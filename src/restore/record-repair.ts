@@ -29,7 +29,7 @@ export function toRepair(
   const { mode, time, sequence, endOfLog } = options
   if (selectsParts(options) || mode === 'upsert' || endOfLog) return { from: id }
   return time !== undefined || sequence !== undefined
-    ? { from: id, replacesAfter: time ?? createdAt }
+    ? { from: id, replacesAfter: time ?? createdAt, rewoundTo: sequence }
     : { from: id, restoredId: id, replacesAfter: createdAt }
 }
 

@@ -1,4 +1,5 @@
 /** Describes the result of a run once, as a sentence and its problems, for the terminal, the page and the report. */
+import { describeRebuild } from '../contract/projection.ts'
 import { listDrillProblems } from '../contract/drills.ts'
 import type { LostWrites, SwitchReport } from '../contract/failover.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
@@ -58,7 +59,7 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   pointInTimeRecovery: (report) => [capitalize(describeRestore(report))],
   copyBack: (result) => [`The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`],
   recoverSite: (result) => [describeSiteRecovery(result), ...listMemberProblems(result.members)],
-  rebuildProjection: ({ projection }) => [`The application has accepted the request to rebuild ${projection}`],
+  rebuildProjection: (result) => [capitalize(describeRebuild(result))],
   migrate: ({ source, schemaVersion, recoveryPoint }) => [
     `${source} was migrated to ${schemaVersion}, after the backup ${recoveryPoint}`,
   ],

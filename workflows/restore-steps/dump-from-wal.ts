@@ -10,11 +10,12 @@ import {
 } from '../../src/contract/wal-recovery.ts'
 import { cleanupWorker, control, controlCleanup, dataWorker, findRepositoryWorker } from '../lib/activity-options.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from '../lib/failure.ts'
+import { resolvePoint } from '../lib/retry-on-replica.ts'
 import { acceptUnappliedConfig } from '../lib/run-context.ts'
 import type { Run } from '../lib/run-state.ts'
 import { withLocks } from '../lib/with-locks.ts'
 import { safetyBackupError } from './protect-source.ts'
-import type { RestoreJob } from './request.ts'
+import { getTargetEvent, type RestoreJob } from './request.ts'
 
 /** A dump that this run has recovered from WAL. */
 export interface RecoveredDump {
@@ -23,6 +24,8 @@ export interface RecoveredDump {
   /** Set if the dump is in a temporary repository: the worker that has it, and the name of its directory. */
   temporary?: { host: string | undefined; instance: string }
   endsAtDrop?: boolean
+  /** True if the dump cannot be rewound to the requested event. */
+  lacksEvent?: boolean
 }
 
 /** The moment to recover. `isLastCommit` is true if the request names no time. */
@@ -37,7 +40,7 @@ interface Moment {
 const recoveredDumps = new WeakMap<Run, RecoveredDump>()
 
 /**
- * Returns a dump of the database at the requested time or, if the database is gone, at its last commit. Returns
+ * Returns a dump of the database with the requested event, at the requested time or, if the database is gone, at its last commit. Returns
  * undefined if a stored backup is to be restored.
  *
  * @throws TARGET_AMBIGUOUS if the request names no moment, and the database exists in a new cluster.
@@ -49,31 +52,69 @@ export async function dumpFromWal(job: RestoreJob): Promise<RecoveredDump | unde
   if (known || recoveryPoint !== 'latest') return known
   if (time && job.mayHaveUnlinkedWal) run.addWarnings(await control.checkWalLink({ source }))
   if (!walSource) return undefined
+  const sequence = getTargetEvent(job)
+  if (sequence !== undefined && (await isEventDumped(job, sequence))) return undefined
 
   // A replay can take hours, and is of no use if its result cannot be loaded.
   if (destination.kind === 'in-place')
     await dataWorker(job.host, 'restore').requireLiveServer({ source, destination, credentials })
 
   const now = new Date().toISOString()
-  const requested = time ?? (request.isLastCommit ? now : undefined)
+  const requested = time ?? (request.isLastCommit || sequence !== undefined ? now : undefined)
   const moment = requested ? { time: requested, isLastCommit: !time, switchWal } : await chooseDefault(job, now)
   if (!moment) return undefined
 
   // The lock keeps retention from pruning the base backup and its WAL.
   const lock = { operation: 'restore', wait: true, description: `recovery of ${source}` } as const
   const dump = await withLocks(run, { ...lock, resources: [`points/${walSource}`] }, () =>
-    recoverMoment(job, walSource, moment),
+    sequence === undefined ? recoverMoment(job, walSource, moment) : recoverEvent(job, walSource, moment, sequence),
   ).catch((error: unknown) => {
     const { code, reason, next = 'fix that, and restore again', details } = rootFailure(error)
     if (isCancellation(error) || code === 'PREEMPTED' || 'isSafetyBackup' in details) throw error
     const message = `Cannot recover ${source} from the WAL of ${walSource}: ${reason}`
     if (!requested) return void run.warn('wal-missing', `${message}. A dump is restored, which lacks the later writes`)
-    throw workflowFailure(toErrorCode(code, 'PROCESS_FAILED'), message, {
-      next: `${next}. Or replace --time with the ID of an earlier dump: holdfast point list ${source}`,
-    })
+    const alternative =
+      sequence === undefined
+        ? `replace --time with the ID of an earlier dump: holdfast point list ${source}`
+        : `take a backup, if the live database has the event: holdfast backup ${source}`
+    throw workflowFailure(toErrorCode(code, 'PROCESS_FAILED'), message, { next: `${next}. Or ${alternative}` })
   })
   if (dump) recoveredDumps.set(run, dump)
   return dump
+}
+
+/** Returns true if a stored dump of an event store can be rewound to the event. */
+async function isEventDumped(job: RestoreJob, sequence: number): Promise<boolean> {
+  const { source, repository } = job.request
+  try {
+    await resolvePoint(job, { source, recoveryPoint: 'latest', usable: true, repository, target: { sequence } })
+    return true
+  } catch (error) {
+    if (rootFailure(error).code !== 'TARGET_OUT_OF_RANGE') throw error
+    return false
+  }
+}
+
+/**
+ * Recovers a state of an event store that has the event: its last commit, or else the moment before a transaction that
+ * removed events.
+ *
+ * @throws TARGET_OUT_OF_RANGE if none of these states has the event.
+ */
+async function recoverEvent(job: RestoreJob, walSource: string, lastCommit: Moment, sequence: number) {
+  const { source, repository } = job.request
+  const last = await recoverMoment(job, walSource, lastCommit)
+  if (!last?.lacksEvent) return last
+
+  const { worker } = await findRepositoryWorker(walSource, 'restore')
+  for (const time of await worker.findEventRemovals({ source, repository })) {
+    const earlier = await recoverMoment(job, walSource, { time, isLastCommit: false, switchWal: false })
+    if (earlier && !earlier.lacksEvent) return earlier
+  }
+  throw workflowFailure('TARGET_OUT_OF_RANGE', `neither a dump nor the stored WAL leads to the event ${sequence}`, {
+    object: 'sequence',
+    next: `check the number. If the event was deleted, restore a moment before that with --time, and then repeat this command`,
+  })
 }
 
 /** Runs a restore, and then removes the temporary repository of its recovered dump, if it has one. */
@@ -147,9 +188,9 @@ async function recoverMoment(job: RestoreJob, walSource: string, moment: Moment)
   if (point) run.onRollback('discard', () => controlCleanup.discard(point))
   if (host) run.onRollback('discardInstance', discard(instance, walSource))
   if (host && !point) run.onRollback('discardInstance', discard(`${instance}d`, source))
-  const dump = () =>
-    dataWorker(host, 'restore').dumpFromWal({ source, replay, point, instance, fillsUnlogged: isLastCommit }, time)
-  const { staged, id, endsAtDrop, ...dumped } = await run.step('dumpFromWal', () =>
+  const input = { source, replay, point, instance, fillsUnlogged: isLastCommit, sequence: getTargetEvent(job) }
+  const dump = () => dataWorker(host, 'restore').dumpFromWal(input, time)
+  const { staged, id, endsAtDrop, lacksEvent, ...dumped } = await run.step('dumpFromWal', () =>
     dump().catch((error: unknown) => {
       // A recovery must not wait for `holdfast apply`. If no worker has the applied configuration, the dump is marked.
       if (rootFailure(error).code !== 'CONFIG_DIFFERS') throw error
@@ -172,10 +213,12 @@ async function recoverMoment(job: RestoreJob, walSource: string, moment: Moment)
     run.warn('unapplied-config', published.configWarning)
   }
   const described = describeReplayOutcome(replay, { ...dumped, endsAtDrop }, isLastCommit)
-  run.notes.push(described.note)
-  run.addWarnings(described.warnings)
+  if (!lacksEvent) {
+    run.notes.push(described.note)
+    run.addWarnings(described.warnings)
+  }
   const temporary = point ? undefined : { host: host ?? dumped.host, instance: `${instance}d` }
-  return { id, repository: dumped.repository, temporary, endsAtDrop }
+  return { id, repository: dumped.repository, temporary, endsAtDrop, lacksEvent }
 }
 
 /** Reserves the dump's ID in the first repository that accepts writes. Returns undefined if none does. */

@@ -56,6 +56,10 @@ function applyTarget(request: RestoreRequest, { lacksReplay, walSource }: Resolv
   return request.replay ? { ...rest, tables: undefined } : request
 }
 
+/** Returns the number of the event that selects the recovery point of an event store, if the request names none. */
+export const getTargetEvent = ({ hasEvents, request }: RestoreJob): number | undefined =>
+  hasEvents && request.recoveryPoint === 'latest' ? (request.replay ?? request).target?.sequence : undefined
+
 /** Formats the command that repeats a request. `latest` also repeats its time, which an ID makes unnecessary. */
 export function formatRequestCommand(request: RestoreRequest, recoveryPoint: string): string {
   const { notAfter: time, isLastCommit, timeline } = request

@@ -7,7 +7,13 @@ import { requireReadable } from '../lib/await-retrieval.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import { type PointLocation, resolvePoint, withReplicaFallback } from '../lib/retry-on-replica.ts'
 import { safetyBackupError } from './protect-source.ts'
-import { formatRequestCommand, type RestoreJob, type RestoreRequest, toActivityInput } from './request.ts'
+import {
+  formatRequestCommand,
+  getTargetEvent,
+  type RestoreJob,
+  type RestoreRequest,
+  toActivityInput,
+} from './request.ts'
 import { dumpFromWal } from './dump-from-wal.ts'
 import { findUnacceptedLoss, isTemporaryRepository } from '../../src/contract/wal-recovery.ts'
 
@@ -40,7 +46,8 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
   } = request
 
   // The later steps must run on the worker that has a temporary dump.
-  const recovered = replay ? undefined : await dumpFromWal(job)
+  const sequence = getTargetEvent(job)
+  const recovered = replay && sequence === undefined ? undefined : await dumpFromWal(job)
   if (recovered) {
     const { temporary, ...point } = recovered
     job.host = temporary?.host ?? host
@@ -57,6 +64,7 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
         recoveryPoint,
         usable: true,
         repository,
+        target: sequence === undefined ? undefined : { sequence },
         replaysWal: endOfLog ?? time !== undefined,
         notAfter,
         tables,

@@ -1,5 +1,6 @@
 /** Implements the commands that recover data: `restore`, `instance` and `projection rebuild`. */
 import { Option } from 'commander'
+import { describeRebuild } from '../../contract/projection.ts'
 import {
   MAX_JOBS,
   RESTORE_MODES,
@@ -350,10 +351,7 @@ function addProjectionCommands(program: CliCommand): void {
     .option(...DETACH_OPTION)
     .startsWorkflow(
       'rebuildProjection',
-      ({ response, warnings }, { projection }) => [
-        `${warnings ? 'not confirmed:' : 'rebuilt'} ${projection}: ${JSON.stringify(response)}`,
-        ...formatWarnings(warnings),
-      ],
+      (result) => [describeRebuild(result), ...formatWarnings(result.warnings)],
       ({ parameter = [], ...input }) => ({ ...input, parameters: Object.fromEntries(parameter.map(parseParameter)) }),
     )
 }

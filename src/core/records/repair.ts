@@ -11,6 +11,8 @@ export const repairSchema = z.object({
   restoredId: z.string().optional(),
   /** The repair discarded all writes between this time and `at`. Absent if it changed only a part of the source. */
   replacesAfter: isoTime.optional(),
+  /** The number of the last event, if the repair rewound an event store. */
+  rewoundTo: z.number().optional(),
   /** The tables of a copy-back. */
   tables: z.array(z.string()).optional(),
   /** The time of the data that a copy-back used. A state from the WAL has no ID that shows it. */

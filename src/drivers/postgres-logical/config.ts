@@ -7,6 +7,6 @@ import { logicalSource } from '../../postgres/dump-config.ts'
 export const logical = describeDriver(logicalSource, 'dump', (source) => ({
   ...getPostgresTraits(source),
   canRevertColumns: true,
-  canUseServerWal: source.events === undefined,
+  canUseServerWal: true,
   walSource: source.walSource,
 }))

@@ -25,7 +25,7 @@ interface EventGap {
  * @param beforeQuery - Called directly before each query on the event log.
  * @returns An object with these fields:
  * - `events`: the number of events.
- * - `max`: the highest event number.
+ * - `min`, `max`: the lowest and the highest event number.
  * - `inFlight`: the gaps, as ranges of event numbers.
  * - `settled`: the event number just before the first gap, or `max` if `inFlight` is empty.
  * - `settledEvents`: the number of events up to and including `settled`.
@@ -37,21 +37,22 @@ export async function readEventLog(
   beforeQuery: () => Promise<void>,
 ) {
   await beforeQuery()
-  const { count, max } = await readLogSize(client, events)
+  const { count, min, max } = await readLogSize(client, events)
   await beforeQuery()
   const inFlight = await listGaps(client, events, boundary.firstOpen)
   const settled = inFlight[0] ? inFlight[0].from - 1n : max
   await beforeQuery()
-  return { events: count, max, settled, settledEvents: await countEventsUpTo(client, events, settled), inFlight }
+  return { events: count, min, max, settled, settledEvents: await countEventsUpTo(client, events, settled), inFlight }
 }
 
 export async function readLogSize(
   client: Client,
   { table, sequence }: EventsConfig,
-): Promise<{ count: number; max: bigint }> {
-  const sql = `select count(*), coalesce(max(${quoteIdentifier(sequence)}), 0)::text as max from ${quoteQualifiedName(table)}`
-  const { count, max } = await queryRow<{ count: string; max: string }>(client, sql)
-  return { count: Number(count), max: BigInt(max) }
+): Promise<{ count: number; min: bigint; max: bigint }> {
+  const column = quoteIdentifier(sequence)
+  const sql = `select count(*), coalesce(min(${column}), 0)::text as min, coalesce(max(${column}), 0)::text as max from ${quoteQualifiedName(table)}`
+  const { count, min, max } = await queryRow<{ count: string; min: string; max: string }>(client, sql)
+  return { count: Number(count), min: BigInt(min), max: BigInt(max) }
 }
 
 export async function countEventsUpTo(client: Client, { table, sequence }: EventsConfig, to: bigint): Promise<number> {
@@ -81,6 +82,7 @@ const MAX_LISTED_GAPS = 50
  */
 export function describeLog({
   events,
+  min,
   max,
   settled,
   settledEvents,
@@ -90,6 +92,7 @@ export function describeLog({
   return {
     [LOG_INVENTORY_KEY]: {
       events,
+      minSequence: String(min),
       maxSequence: String(max),
       settledTo: String(settled),
       settledEvents,
@@ -101,22 +104,48 @@ export function describeLog({
   }
 }
 
+/** Returns false for an imported dump, and for a backup that did not find the configured event tables. */
+export const hasRecordedLog = ({ inventory }: Pick<Manifest, 'inventory'>): boolean =>
+  inventory?.[LOG_INVENTORY_KEY] !== undefined
+
 /**
- * Reads the event log entry of a manifest.
+ * Reads the event log entry of a manifest. `inFlight` has all numbers that may have been committed after the backup.
  *
  * @throws INTEGRITY if the entry is missing.
  */
-export function readRecordedLog(manifest: Manifest) {
+export function readRecordedLog(manifest: Pick<Manifest, 'inventory'> & Partial<Pick<Manifest, 'source' | 'id'>>) {
   const log = manifest.inventory?.[LOG_INVENTORY_KEY]
   const object = `${manifest.source}/${manifest.id}`
   if (!log) throw errors.integrity(`the manifest of ${object} does not describe its event log`, { object })
+  const max = BigInt(log['maxSequence'] ?? 0)
+  const inFlightNumbers = String(log['inFlightNumbers'] ?? '')
+  const inFlight = [...inFlightNumbers.matchAll(/(\d+)(?:-(\d+))?(, …)?/g)].map(
+    ([, from = '', to = from, isLastListed]): EventGap => ({ from: BigInt(from), to: isLastListed ? max : BigInt(to) }),
+  )
   return {
     events: Number(log['events']),
-    max: BigInt(log['maxSequence'] ?? 0),
+    min: BigInt(log['minSequence'] ?? 0),
+    max,
     settled: BigInt(log['settledTo'] ?? 0),
     settledEvents: Number(log['settledEvents']),
-    inFlightNumbers: String(log['inFlightNumbers'] ?? ''),
+    inFlightNumbers,
+    inFlight,
   }
+}
+
+/** Returns the reason why a recovery point may lack a committed event up to the number `sequence`, if there is one. */
+export function findLogShortfall(
+  manifest: Pick<Manifest, 'inventory' | 'imported'>,
+  sequence: number,
+): string | undefined {
+  if (!hasRecordedLog(manifest))
+    return `it ${manifest.imported ? 'was imported' : 'did not find the event tables'}, and does not record how far its event log is complete`
+  const { min, max, settled, inFlightNumbers } = readRecordedLog(manifest)
+  if (sequence > 0 && BigInt(sequence) < min) return `its event log begins at ${min}`
+  if (BigInt(sequence) <= settled) return undefined
+  return settled < max
+    ? `its event log ends at ${max}, but is known to be complete only up to ${settled}: the events ${inFlightNumbers} may have been committed later`
+    : `its event log ends at ${max}`
 }
 
 /**
@@ -229,18 +258,18 @@ function listEventWriters(
 }
 
 /**
- * Returns the lowest and highest watermark (last processed event number) of each projector. A projector can have
- * several watermarks.
+ * Returns the lowest and highest watermark (last processed event number) of each projector, and their sum. A projector
+ * can have several watermarks.
  */
 export async function readWatermarks(client: Client, { watermarks }: EventsConfig): Promise<Inventory> {
   const { table, projector, sequence } = watermarks
-  const { rows } = await client.query<{ projector: string; rows: string; least: string; most: string }>(
-    `select ${columnAsText(projector)} as projector, count(*)::text as rows, format('%s', min(${quoteQualifiedName(sequence)})) as least, format('%s', max(${quoteQualifiedName(sequence)})) as most
+  const aggregate = (name: string) => `format('%s', ${name}(${quoteQualifiedName(sequence)}))`
+  const rows = await queryRows<{ projector: string; rows: number; least: string; most: string; total: string }>(
+    client,
+    `select ${columnAsText(projector)} as projector, count(*)::float8 as rows, ${aggregate('min')} as least, ${aggregate('max')} as most, ${aggregate('sum')} as total
      from ${quoteQualifiedName(table)} group by 1 order by 1`,
   )
-  return Object.fromEntries(
-    rows.map((row) => [watermarkKey(row.projector), { rows: Number(row.rows), least: row.least, most: row.most }]),
-  )
+  return Object.fromEntries(rows.map(({ projector, ...entry }) => [watermarkKey(projector), entry]))
 }
 
 const watermarkKey = (projector: string) => `watermark ${projector}`
@@ -256,10 +285,16 @@ export const listRecordedProjectors = ({ inventory = {} }: Manifest): string[] =
   Object.keys(inventory).flatMap((key) => /^watermark (.*)$/s.exec(key)?.[1] ?? [])
 
 /**
- * Returns the number of the last event that a projector (event consumer) had processed at backup time. Returns
- * undefined if the backup's manifest has no position for that projector.
+ * Returns the watermarks that a projector had at backup time, or undefined if it had none. `lastEvent` is the last event
+ * up to `most`. Older backups lack it and its digest, and have a `total` of 0.
  */
-export function readRecordedWatermark(manifest: Manifest, projector: string): bigint | undefined {
-  const most = manifest.inventory?.[watermarkKey(projector)]?.['most']
-  return most === undefined ? undefined : BigInt(most)
+export function readRecordedWatermarks({ inventory }: Pick<Manifest, 'inventory'>, projector: string) {
+  const entry = inventory?.[watermarkKey(projector)]
+  if (!entry) return undefined
+  const { rows, least = 0, most = 0, total = 0, lastEvent, lastEventDigest } = entry
+  return {
+    ...{ rows: Number(rows), least: BigInt(least), most: BigInt(most), total: BigInt(total) },
+    lastEvent: lastEvent === undefined ? undefined : BigInt(lastEvent),
+    lastEventDigest,
+  }
 }

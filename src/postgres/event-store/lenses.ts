@@ -32,6 +32,9 @@ export function listLenses({ lenses }: EventsConfig): Lens[] {
   )
 }
 
+/** The entry of a manifest's inventory with the patterns of lenses that matched no table at backup time. */
+export const MISSING_LENSES_KEY = 'missing lenses'
+
 /** Splits a qualified name such as `g_main."Note"` into its unquoted schema and table. */
 export function splitTableName(name: string): [schema: string, table: string] {
   const [schema = '', table = ''] = parseQualifiedName(name)

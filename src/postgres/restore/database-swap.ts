@@ -5,6 +5,7 @@
 import { errors, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { type Client, queryColumn, queryRows, queryValue, withClient } from '../connection/client.ts'
+import { withDatabase } from '../connection/conninfo.ts'
 import { quoteIdentifier } from '../sql/quote.ts'
 import { becomesTrue, until } from '../../util/concurrency/wait.ts'
 import { CAN_END_SESSION_SQL, describeForeignSessions } from './restore-target.ts'
@@ -21,6 +22,11 @@ interface DatabaseSwapOptions extends Pick<DriverContext, 'onProgress'> {
   oid: string
   /** New name for the replaced database. Undefined if there is none. */
   oldName: string | undefined
+  /**
+   * Called with the last session of the replaced database, while no other session exists or can begin. It may connect
+   * to `staging`. The names are swapped only if it succeeds. Each attempt calls it again.
+   */
+  onIdle?(last: Client): Promise<void>
 }
 
 const MAX_RENAME_ATTEMPTS = 10
@@ -55,46 +61,85 @@ export async function swapDatabaseNames(swap: DatabaseSwapOptions): Promise<void
   })
 }
 
+const TERMINATE_SQL = `select pg_terminate_backend(pid) from pg_stat_activity a
+  where datname in ($1, $2) and pid not in (pg_backend_pid(), $3) and ${CAN_END_SESSION_SQL}
+    and (usesysid is not null or current_setting('is_superuser') = 'on')`
+
+/** True if a rename has locked the database `$1` against new sessions. */
+const IS_LOCKED_SQL = `select exists (select from pg_locks l join pg_database d on d.oid = l.objid
+  where l.classid = 'pg_database'::regclass and d.datname = $1 and l.mode = 'AccessExclusiveLock' and l.granted)`
+
+const IS_ALONE_SQL =
+  'select not exists (select from pg_stat_activity where datname = $1 and usesysid is not null and pid <> $2)'
+
 /** Makes one attempt to swap the database names. Returns the error, or undefined if the swap was committed. */
-async function trySwap(
-  { server, live, staging, oid, oldName, onProgress }: DatabaseSwapOptions,
-  terminator: Client,
-): Promise<unknown> {
+async function trySwap(swap: DatabaseSwapOptions, terminator: Client): Promise<unknown> {
+  const { server, live, staging, oldName, onIdle } = swap
   let hasEnded = false
-  const failure = withClient(server, {}, async (client) => {
-    await client.query('set lock_timeout = 10000')
-    await client.query('begin')
-    onProgress({ phase: `wait for the sessions of ${live} to end` })
-    // The rename blocks new sessions and waits a few seconds for existing sessions, which `terminateSessions` ends
-    // meanwhile. Connections are not disabled beforehand, because a crash could leave them disabled.
-    if (oldName) await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(oldName)}`)
-    onProgress({ phase: `give the restored database the name ${live}` })
-    await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
-    // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
-    const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [
-      live,
-      oid,
-    ])
-    if (rowCount === 0) throw new Error(`${staging} is not the database that was restored`)
-    if (oldName) await disableDatabase(client, oldName)
-    await client.query('commit')
-  })
-    .catch((error: unknown) => error)
-    .finally(() => {
-      hasEnded = true
-    })
-  const terminateSessions = async () => {
-    const sql = `select pg_terminate_backend(pid) from pg_stat_activity a where datname in ($1, $2) and pid <> pg_backend_pid() and ${CAN_END_SESSION_SQL}
-      and (usesysid is not null or current_setting('is_superuser') = 'on')`
-    await terminator.query(sql, [live, staging])
-    return hasEnded
+  let failure: Promise<unknown> | undefined
+  const startRenames = (ready?: Promise<unknown>) => {
+    failure = withClient(server, {}, (client) => renameDatabases(client, swap, ready))
+      .catch((error: unknown) => error)
+      .finally(() => {
+        hasEnded = true
+      })
   }
-  await until(terminateSessions, {
-    timeoutMs: 120_000,
-    everyMs: 50,
-    label: `the names of ${live} and ${staging} to be swapped`,
-  })
+  const endSessions = (sparedPid = 0, isDone = async () => false) => {
+    const terminate = async () => {
+      await terminator.query(TERMINATE_SQL, [live, staging, sparedPid])
+      return hasEnded || isDone()
+    }
+    const label = `the names of ${live} and ${staging} to be swapped`
+    return until(terminate, { timeoutMs: 120_000, everyMs: 50, label })
+  }
+
+  // The first rename keeps new sessions out while it waits for the spared one, which thus sees the final state.
+  if (onIdle && oldName) {
+    const handedOver = Promise.withResolvers<unknown>()
+    const useLastSession = async (last: Client) => {
+      // The transaction keeps a pooler on the same server session.
+      await last.query('begin; set local idle_in_transaction_session_timeout = 0')
+      const pid = await queryValue<number>(last, 'select pg_backend_pid()')
+      startRenames(handedOver.promise)
+      const ask = (sql: string, ...values: unknown[]) => queryValue<boolean>(terminator, sql, live, ...values)
+      await endSessions(pid, async () => (await ask(IS_LOCKED_SQL)) && ask(IS_ALONE_SQL, pid))
+      if (!hasEnded) await onIdle(last)
+    }
+    const error = await withClient(withDatabase(server, live), {}, useLastSession).catch((cause: unknown) => cause)
+    if (!failure) return error
+    handedOver.resolve(error)
+  } else startRenames()
+
+  await endSessions()
   return failure
+}
+
+/**
+ * Renames both databases in one transaction.
+ *
+ * @param ready - Awaited between the renames. If it resolves to an error, the transaction is rolled back.
+ */
+async function renameDatabases(
+  client: Client,
+  { live, staging, oid, oldName, onProgress }: DatabaseSwapOptions,
+  ready?: Promise<unknown>,
+): Promise<void> {
+  await client.query('set lock_timeout = 10000')
+  await client.query('begin')
+  onProgress({ phase: `wait for the sessions of ${live} to end` })
+  // The rename blocks new sessions and waits a few seconds for existing sessions, which are terminated meanwhile.
+  // Connections are not disabled beforehand, because a crash could leave them disabled.
+  if (oldName) await client.query(`alter database ${quoteIdentifier(live)} rename to ${quoteIdentifier(oldName)}`)
+  const error = await ready
+  if (error) throw error
+
+  onProgress({ phase: `give the restored database the name ${live}` })
+  await client.query(`alter database ${quoteIdentifier(staging)} rename to ${quoteIdentifier(live)}`)
+  // Check the OID after the rename, whose lock prevents another attempt from recreating the database.
+  const { rowCount } = await client.query('select from pg_database where datname = $1 and oid::text = $2', [live, oid])
+  if (rowCount === 0) throw new Error(`${staging} is not the database that was restored`)
+  if (oldName) await disableDatabase(client, oldName)
+  await client.query('commit')
 }
 
 async function disableDatabase(client: Client, name: string): Promise<void> {

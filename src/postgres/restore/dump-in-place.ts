@@ -8,7 +8,7 @@ import { formatBytes } from '../../core/format.ts'
 import { formatNameTimestamp } from '../../core/points/ids.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
 import { formatWarning } from '../../core/warnings.ts'
-import { queryValue, withClient } from '../connection/client.ts'
+import { type Client, queryValue, withClient } from '../connection/client.ts'
 import { withDatabase } from '../connection/conninfo.ts'
 import { estimateLoss } from './estimate-loss.ts'
 import { parseMajorVersion } from '../programs.ts'
@@ -73,7 +73,7 @@ export const databaseInPlace = {
   diff: async (job) =>
     estimateLoss({ ...job, isDump: true, connection: withDatabase(job.connection, (await locateTarget(job)).live) }),
   stage: stageDatabase,
-  commit: async (job, oid) => commitStagingDatabase(await connectToServer(job), oid),
+  commit: (job, oid) => commitDatabase(job, oid),
   async rollback(job) {
     const { server, staging, role } = await locateTarget(await connectToServer(job))
     await dropDatabase(server, staging)
@@ -172,10 +172,18 @@ function requireFullBackup(manifest: Manifest): void {
   )
 }
 
-async function commitStagingDatabase(
-  job: ConfirmedJob<LogicalSourceConfig>,
+/**
+ * Gives the staging database with this OID the name of the live database. Idempotent.
+ *
+ * @param handOver - Copies the last state of an existing live database. Receives its only session, and a connection
+ *   string to the staging database. If it throws, nothing is replaced.
+ */
+export async function commitDatabase(
+  request: ConfirmedJob<LogicalSourceConfig>,
   oid: string,
+  handOver?: (live: Client, staging: string) => Promise<void>,
 ): Promise<InPlaceCommitResult> {
+  const job = await connectToServer(request)
   const target = await locateTarget(job)
   const { server, live, staging, isCopy } = target
   // Only the sessions in the restored database bypass its login triggers.
@@ -198,7 +206,8 @@ async function commitStagingDatabase(
       incompleteBefore = await listIncompleteObjects(withDatabase(server, live))
       keptAs = appendIdentifierSuffix(live, `_pre_restore_${formatNameTimestamp(new Date())}`)
     }
-    await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onProgress: job.onProgress }).catch(
+    const onIdle = handOver && ((last: Client) => handOver(last, withDatabase(loadServer, staging)))
+    await swapDatabaseNames({ server, live, staging, oid, oldName: keptAs, onIdle, onProgress: job.onProgress }).catch(
       async (error: unknown) => {
         // The failed swap may have ended the background jobs of the live database. Its error is more useful than an
         // error here.

@@ -53,6 +53,8 @@ interface EstimateRequest {
   options: DriverRestoreOptions
   /** True if the recovery point is a dump. */
   isDump?: true
+  /** Returns true for the tables that the caller describes itself. */
+  isSkipped?(table: string): boolean
   signal: AbortSignal
 }
 
@@ -69,6 +71,7 @@ export async function estimateLoss({
   options,
   signal,
   isDump,
+  isSkipped = () => false,
 }: EstimateRequest): Promise<RestoreDiff> {
   const refuse = (reason: string) =>
     errors.inputInvalid(reason, {
@@ -80,7 +83,9 @@ export async function estimateLoss({
   if (!manifest.content) throw refuse(`${manifest.id} does not record its tables`)
   const isWorkTable = createWorkTableTest(manifest)
   const backedUp = new Map(
-    Object.entries(omitWorkTables(manifest.content, manifest).tables).map(([name, { rows }]) => [name, rows]),
+    Object.entries(omitWorkTables(manifest.content, manifest).tables)
+      .filter(([name]) => !isSkipped(name))
+      .map(([name, { rows }]) => [name, rows]),
   )
   const limited = { signal: AbortSignal.any([signal, AbortSignal.timeout(TIMEOUT_MS)]) }
   const { tables: all, columns } = await withClient(connection, limited, (client) => readLiveTables(client, backedUp))
@@ -88,7 +93,7 @@ export async function estimateLoss({
   const omitted = new Set(manifest.omissions?.flatMap(({ names }) => names))
   const isComparable = ({ name, hasBuiltInRows }: LiveTable) => !hasBuiltInRows || !backedUp.has(name) || !isDump
   const live = all
-    .filter(({ name }) => !isWorkTable(name))
+    .filter(({ name }) => !isWorkTable(name) && !isSkipped(name))
     .filter(({ name, isExtensionMember }) => !isExtensionMember || backedUp.has(name) || omitted.has(name))
     .map((table) => ({ ...table, growth: isComparable(table) ? table.rows - (backedUp.get(table.name) ?? 0) : 0 }))
     .toSorted(

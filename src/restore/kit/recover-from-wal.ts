@@ -1,5 +1,5 @@
 /** Brings the databases of `recover` to one moment, with one replay for each server, and checks them before any load. */
-import { getSourceConfig } from '../../config/lookup.ts'
+import { findEventsConfig, getSourceConfig } from '../../config/lookup.ts'
 import { clusterChangeMessage, type ReplayPlan, type RoutePlan } from '../../contract/wal-recovery.ts'
 import { amendError, errors, HoldfastError } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
@@ -142,7 +142,8 @@ async function findShrink(
   const createdAt = manifest.consistency.dataTime ?? manifest.createdAt
   const threshold = parseShrinkThreshold(getSourceConfig(config, name).shrinkThreshold)
   const backup = { ...manifest, kind: 'manual', createdAt } as const
-  const { shrink, tableWatch } = await checkSize(catalog, backup, await catalog.listPoints(name), threshold)
+  const points = await catalog.listPoints(name)
+  const { shrink, tableWatch } = await checkSize(catalog, backup, points, threshold, findEventsConfig(config, name))
 
   // Without enough history, the loss of a table raises no alarm, but holds the earlier backup.
   const table = selectHoldingShrinks(tableWatch?.shrinks ?? []).find(

@@ -1,7 +1,7 @@
 /** Restores one source for `recover`, and points its configuration at the restored data. */
 import { mkdir, readdir } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
-import { getSourceConfig } from '../../config/lookup.ts'
+import { findEventsConfig, getSourceConfig } from '../../config/lookup.ts'
 import { type Config, type SourceConfig, isDump, isFolder } from '../../config/schema.ts'
 import { selectDestinationServer } from '../../config/server-destination.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
@@ -211,10 +211,14 @@ async function restoreDatabase(job: SourceRecovery, point: OpenedPoint): Promise
 
   const acceptDifferences = job.acceptDifferences?.filter((table) => hasTable(manifest, table))
   const request = { source, connection, server, confirm: existing.fingerprint, skipUnrestorable, acceptDifferences }
+  const events = findEventsConfig(job.config, source)
   const { restored, logins, passwordNotes } = await withCreatedRoles(
     { folder: dirname(job.recovered.file), connection, wanted: roles },
     async (existingRoles) => ({
-      restored: await restoreDirectly(point, await createServerSteps({ ...request, roles: job.roles, isEmpty: true })),
+      restored: await restoreDirectly(
+        point,
+        await createServerSteps({ ...request, events, roles: job.roles, isEmpty: true }),
+      ),
       logins: await recoverLogins({ ...job, server: connection, existingRoles, manifest, artifacts }),
       // The restore knows only the roles that it has created itself, and not the roles that an earlier attempt created.
       passwordNotes: await describeMissingPasswords(

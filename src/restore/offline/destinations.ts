@@ -11,7 +11,7 @@ import { attributeWarnings, type Warning } from '../../core/warnings.ts'
 import { restoreFiles, type OfflineTarget } from '../download/plain-files.ts'
 import { formatCondition } from '../../driver-kit/confirm-in-place.ts'
 import type { DriverRestoreOptions, ReplayStopTarget } from '../../driver-kit/job.ts'
-import { logicalSource } from '../../postgres/dump-config.ts'
+import { type EventsConfig, logicalSource } from '../../postgres/dump-config.ts'
 import { warnAboutMissingConfiguration } from '../../drivers/postgres-physical/external-configuration.ts'
 import { openSource, type Source } from '../../drivers/source.ts'
 import { resolveSecret } from '../../util/settings/secrets.ts'
@@ -53,6 +53,8 @@ export interface ServerRequest
   confirm?: string
   /** True if the database to replace is known to have no objects. */
   isEmpty?: boolean
+  /** The settings of an event store, whose numbering must continue after that of the replaced database. */
+  events?: EventsConfig
   /** Receives each limit of the restore before the load begins. */
   onLimit?(limit: string): void
 }
@@ -68,6 +70,7 @@ export async function createServerSteps({
   confirm: given,
   onLimit,
   isEmpty,
+  events,
   ...options
 }: ServerRequest): Promise<DestinationSteps> {
   // The load reads only settings that have defaults. The schema requires the other two.
@@ -75,6 +78,7 @@ export async function createServerSteps({
     driver: 'postgres-logical',
     connection: options.server.name,
     repository: 'offline',
+    events,
   })
   const inPlace = openSource(await loadDriver(config), { source, config, connection, secret: resolveSecret })
     .inPlace as NonNullable<Source['inPlace']>

@@ -3,7 +3,7 @@
  * there.
  */
 import { resolve } from 'node:path'
-import { getSourceConfig } from '../../config/lookup.ts'
+import { findEventsConfig, getSourceConfig } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import {
   resolveServerConnection,
@@ -208,6 +208,7 @@ async function resolveDatabase(
         ...shared,
         server: { name: formatAddress(live), database, isSource: true },
         connection: toOtherDatabase(live, database),
+        events: findEventsConfig(config, source),
       }
     })
   if (server === undefined) return undefined
@@ -232,6 +233,7 @@ async function resolveDatabase(
       ...shared,
       connection: await resolveServerConnection(config, server),
       server: destination,
+      events: findEventsConfig(config, source),
       roles: { ...configured, ...roles },
     }
   })

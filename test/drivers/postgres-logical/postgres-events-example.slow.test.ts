@@ -64,6 +64,7 @@ async function restore(options: DriverRestoreOptions, ...edits: Edit[]) {
   const { notes, warnings = [] } = await live.commit(manifest, confirm, options)
   return { notes, warnings: [...(staged.warnings ?? []), ...warnings] }
 }
+const SHARING_LENSES = ['lens_rel', 'lens_sem', 'lens_emo']
 const restoreLens = (part: string, ...edits: Edit[]) => restore({ parts: [part], mode: 'replace' }, ...edits)
 
 function rebuild(projection: string, parameters = {}, ...edits: Edit[]) {
@@ -120,7 +121,7 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     await run(`${appendEventsSql(4)} ${cypherSql('create (:Tag)')}; select create_graph('g_33333333_main')`)
     await cypher('create (:Note)', 'g_33333333_main')
     expect(await restoreLens('lens_graph')).toEqual({
-      notes: ['lens_graph now matches the backup; graph-projector continues from 10'],
+      notes: ['lens_graph now matches the backup; graph-projector continues from its 2 watermarks, between 9 and 10'],
       warnings: [],
     })
     expect([await cypher('match (n) return n.seq order by n.seq'), await cypher(PATHS)]).toEqual(['2,4,6,8,10', '10'])
@@ -160,7 +161,10 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     const { notes, warnings } = await restore({ sequence: 6 })
     expect([await cypher(NOTES), await run('table lens_rel.notes_per_world'), warnings]).toEqual(['', [], []])
     expect(notes).toContainEqual(expect.stringMatching(/^lens_graph .* holdfast projection rebuild graph$/))
-    expect(await rebuild('graph')).toEqual({ projection: 'graph', response: { status: 'accepted' } })
+    expect(await rebuild('graph')).toMatchObject({
+      response: { status: 'accepted' },
+      evidence: { watermarks: { count: 2 } },
+    })
     expect([await cypher(NOTES), await cypher(NOTES, GRAPHS[1]), await cypher(PATHS)]).toEqual(['2,4,6', '1,3,5', '3'])
     expect(gateway.requests).toEqual(
       WORLDS.map((world_id) => ({ world_id, branch: 'main', from_global_seq: 0, clear_existing: true })),
@@ -215,10 +219,10 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
       /ag_catalog\.ag_graph, which belongs to an extension/,
     ],
   ])(
-    'refuses a wrong %s in the preflight and in a restore, and names the alternatives',
+    'warns of a wrong %s in the preflight, refuses it in a restore, and names the alternatives',
     async (_, edit, part, message) => {
       expect(await failedChecks(edit)).toContainEqual(
-        expect.objectContaining({ required: true, detail: expect.stringMatching(message) }),
+        expect.objectContaining({ required: false, detail: expect.stringMatching(message) }),
       )
       await expect(restoreLens(part, edit)).rejects.toMatchObject({
         code: 'SOURCE_UNFIT',
@@ -255,13 +259,13 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     expect(await countPaths()).toEqual([{ r: '10' }])
   })
 
-  it('restores a lens with vectors, and never raises the watermark of a projector that also fills another lens', async () => {
-    await run(
-      `${appendEventsSql(2)} update event_core.projector_watermarks set last_processed_seq = 4 where projector_name = 'projector_rel'`,
-    )
-    await restoreLens('lens_emo')
-    expect([await watermarks('projector_rel'), await watermarks('projector_sem')]).toEqual(['4,4', '9,9'])
-    await restoreLens('lens_sem')
+  it('restores a lens with vectors only together with the lenses that share its projectors', async () => {
+    await run(appendEventsSql(2))
+    await expect(restoreLens('lens_emo')).rejects.toMatchObject({
+      next: expect.stringContaining('--part lens_rel --part lens_sem --part lens_emo --mode replace'),
+    })
+    await restore({ parts: SHARING_LENSES, mode: 'replace' })
+    expect([await watermarks('projector_rel'), await watermarks('projector_sem')]).toEqual(['10,9', '10,9'])
     const nearest = `${AS_APPLICATION} set local enable_seqscan = off; select seq from lens_sem.embedding order by embedding <-> '[99,0,1]' limit 1`
     expect(await run(nearest)).toEqual([{ seq: '10' }])
   })
@@ -273,7 +277,7 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     expect(await failedChecks(withoutGraphs, ['      lenses:', '      otherTables: [g_*.*]\n      lenses:'])).toEqual(
       [],
     )
-    expect(warningsOf(await restoreLens('lens_rel', withoutGraphs))).toEqual([uncovered])
+    expect(warningsOf(await restore({ parts: SHARING_LENSES, mode: 'replace' }, withoutGraphs))).toEqual([uncovered])
     expect(warningsOf(await restore({ sequence: 6 }, withoutGraphs))).toEqual([uncovered])
   })
 
@@ -287,6 +291,14 @@ describe.each(['18-extensions', '17-extensions'] as const)('the MNX example on %
     await run('truncate lens_rel.note')
     await rebuild('rel', { world_id: WORLDS[1] })
     expect(await run('select sum(seq) from lens_rel.note')).toEqual([{ sum: String(1 + 3 + 5 + 7 + 9) }])
+  })
+
+  it('refuses a rebuild whose projector also fills a lens that does not name the projection', async () => {
+    await expect(rebuild('rel', {}, ['projection: [rel, sem]', 'projection: sem'])).rejects.toMatchObject({
+      message: expect.stringContaining('its projector also fills lens_emo'),
+      next: expect.stringContaining('--part lens_rel --part lens_sem --part lens_emo'),
+    })
+    expect(gateway.requests).toEqual([])
   })
 
   it('refuses a rebuild of an unknown world, projector or column, and quotes a refusal of the endpoint', async () => {

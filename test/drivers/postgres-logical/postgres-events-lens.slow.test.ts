@@ -206,14 +206,12 @@ describe('restoring a lens in place', () => {
     await expect(load(['lens_sem'], 'replace')).rejects.toThrow('lens_sem also has rows in public.log_1')
   })
 
-  it('a dropped lens blocks a backup, but not the safety backup of the restore that repairs it', async () => {
+  it('a dropped lens only degrades a backup', async () => {
     await run('drop schema lens_emo cascade')
     const config = { sources: { nexus: { repository: 'hot' } }, repositories: {} }
     const { preflight } = createBackupActivities({ config, driver: async () => driverOf({}) } as unknown as Services)
-    const problem = 'no table matches lens_emo.*'
-    await expect(inActivity(() => preflight({ source: 'nexus' }))).rejects.toThrow(problem)
-    const { warnings } = await inActivity(() => preflight({ source: 'nexus', kind: 'pre_restore' }))
-    expect(warningsOf({ warnings })).toEqual([expect.stringContaining(problem)])
+    const { warnings } = await inActivity(() => preflight({ source: 'nexus' }))
+    expect(warningsOf({ warnings })).toEqual([expect.stringContaining('no table matches lens_emo.*')])
   })
 
   it('upsert mode is rejected for tables without a primary key', async () => {
@@ -240,7 +238,7 @@ describe('restoring a lens in place', () => {
       `alter table event_core.event_log disable trigger user; delete from event_core.outbox where global_seq > 25; delete from event_core.event_log where global_seq > 25`,
     )
     await expect(load(['lens_rel'], 'replace')).rejects.toMatchObject({
-      message: expect.stringContaining('has processed events up to 30, but the live event log ends at 25'),
+      message: expect.stringContaining('the live log no longer has the event 30'),
     })
   })
 
@@ -261,7 +259,7 @@ describe('restoring a lens in place', () => {
     } finally {
       await late.end()
     }
-    await load(['lens_emo'], 'replace')
+    expect(warningsOf(await load(['lens_emo'], 'replace'))).toEqual([expect.stringContaining('some events twice')])
     expect(await mark('emo')).toBe(30)
     await runProjectors(cluster, 'nexus', ['emo'])
     expect(Number((await run('select count(*) as n from lens_emo.emo'))[0]?.['n'])).toBe(35)

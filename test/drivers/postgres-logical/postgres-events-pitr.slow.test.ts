@@ -97,10 +97,9 @@ describe('restoring to an event in a new instance', () => {
       expect(stoppedAt).toEqual({ sequence: '20', paused: false })
       expect(await summarizeStore(target.connection)).toEqual(AT_20)
       expect(notes).toEqual([
-        'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: holdfast projection rebuild rel-lens',
-        'lens_graph had processed events up to 30, so it was emptied, and the watermark of graph is 0. To rebuild it: run its projector',
-        'emo was set back to 20. Any data that it stores elsewhere still has the removed events',
-        'event numbers are not reused: numbering continues after the removed events',
+        'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: run a separate projector against this copy of the database',
+        'lens_graph had processed events up to 30, so it was emptied, and the watermark of graph is 0. To rebuild it: run a separate projector against this copy of the database',
+        'emo was set back to 20',
       ])
       await expect(askSql(target.connection, 'delete from event_core.event_log')).rejects.toThrow('append-only')
     } finally {
@@ -180,13 +179,13 @@ describe('restoring to an event in place', () => {
       expect.stringContaining(String(swapped.keptAs)),
       expect.stringContaining('to inspect it: alter database'),
       expect.stringContaining('to delete it: drop database'),
-      expect.stringContaining('lens_rel had processed events up to 30'),
-      expect.anything(),
-      expect.anything(),
-      expect.anything(),
+      'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: holdfast projection rebuild rel-lens',
+      expect.stringMatching(/^lens_graph .* run its projector$/),
+      'emo was set back to 20. Any data that it stores elsewhere still has the removed events',
+      'event numbers are not reused: they continue after 35, the highest that was handed out',
     ])
     await appendEvents(cluster, 'nexus', 1)
-    expect(await summarizeStore(connection())).toMatchObject({ log: [21, 31] })
+    expect(await summarizeStore(connection())).toMatchObject({ log: [21, 36] })
     await runProjectors(cluster, 'nexus', ['rel'])
     expect(await summarizeStore(connection())).toMatchObject({ rel: 21, tags: 42 })
   })

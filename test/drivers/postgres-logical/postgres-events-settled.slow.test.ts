@@ -68,6 +68,7 @@ describe('the event log inventory of a recovery point', () => {
     await appendEvents(cluster, 'nexus', 2)
     expect(logIn(await take())).toEqual({
       events: 22,
+      minSequence: '1',
       maxSequence: '25',
       settledTo: '25',
       settledEvents: 22,
@@ -81,6 +82,7 @@ describe('the event log inventory of a recovery point', () => {
     const manifest = await take()
     expect(logIn(manifest)).toEqual({
       events: 23,
+      minSequence: '1',
       maxSequence: '25',
       settledTo: '20',
       settledEvents: 20,

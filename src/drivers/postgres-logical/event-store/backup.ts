@@ -11,8 +11,9 @@ import type { BackupOutput } from '../../../core/records/driver-results.ts'
 import { backUpDatabase } from '../backup.ts'
 import { type EventStoreConfig, listParts } from '../../../postgres/dump-config.ts'
 import type { DumpPart } from '../../../postgres/dump/pg-dump.ts'
+import { addLastEvents } from '../../../postgres/event-store/processed-events.ts'
 import { readGraphs } from './age-graphs.ts'
-import { findEventColumnProblems, requireNames } from '../../../postgres/event-store/configured-names.ts'
+import { findEventColumnProblems, NAMES_ADVICE, requireNames } from '../../../postgres/event-store/configured-names.ts'
 import {
   describeLog,
   readEventLog,
@@ -26,11 +27,27 @@ import {
   type Lens,
   listCatalogTables,
   listLenses,
+  MISSING_LENSES_KEY,
+  matchesTable,
   toDumpPattern,
 } from '../../../postgres/event-store/lenses.ts'
 
 export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promise<BackupOutput> {
   const { events } = job.config
+  // The dump of a repair has only the rows of some tables.
+  if (job.request.rowsOf) return backUpDatabase(job)
+
+  // A missing or renamed table must not leave the events without a backup.
+  const problems = await withClient(job.connection, { signal: job.signal }, (on) => findEventColumnProblems(on, events))
+  if (problems.length > 0)
+    return backUpDatabase(job, async ({ omissions }) => {
+      const next = `It can be restored only as a whole. Restore the tables, or ${NAMES_ADVICE}`
+      omissions.add({ id: 'separate-dump', cause: 'unavailable', reason: problems.join('; '), next }, [
+        'the separate dumps of the event log and the lenses',
+      ])
+      return { artifacts: [] }
+    })
+
   job.onProgress({ phase: 'wait for open transactions' })
   const boundary = await waitForSettledSequence(job)
   return backUpDatabase(job, async ({ read, store, omissions, signal, onWarning }) => {
@@ -43,7 +60,9 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
     const readState = async (client: Client) => {
       const log = await readEventLog(client, events, boundary, requireSafeTables)
       await requireSafeTables()
-      const recorded = { ...(await readWatermarks(client, events)), ...(await readGraphs(client)) }
+      const watermarks = await readWatermarks(client, events)
+      await requireSafeTables()
+      const recorded = { ...(await addLastEvents(client, events, watermarks)), ...(await readGraphs(client)) }
       return { log, recorded, tables: await listCatalogTables(client) }
     }
     const { log, recorded, tables } = await read((client) => withTablesOnly(client, () => readState(client)))
@@ -55,6 +74,10 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
       })
 
     const inventory: Inventory = { ...describeLog(log), ...recorded }
+    const lensPatterns = listLenses(events).flatMap(({ patterns }) => patterns)
+    const missing = lensPatterns.filter((pattern) => !tables.some(({ name }) => matchesTable([pattern], name)))
+    if (missing.length > 0) inventory[MISSING_LENSES_KEY] = { tables: missing.join(' ') }
+
     const artifacts: Artifact[] = []
     for (const { lens, ...part } of listScriptParts(job.config, tables)) {
       job.onProgress({ phase: part.part })

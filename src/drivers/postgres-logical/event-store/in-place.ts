@@ -10,16 +10,23 @@ import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../../driver
 import type { DriverRestoreOptions } from '../../../driver-kit/job.ts'
 import type { EventStoreConfig } from '../../../postgres/dump-config.ts'
 import { findLoadBinDir } from '../../../postgres/dump/database-info.ts'
-import { databaseInPlace } from '../../../postgres/restore/dump-in-place.ts'
+import { commitDatabase, databaseInPlace } from '../../../postgres/restore/dump-in-place.ts'
 import { stageDatabase } from '../../../postgres/restore/stage-database.ts'
 import { createLabels } from './age-graphs.ts'
-import { readRecordedLog, readRecordedWatermark } from '../../../postgres/event-store/event-log.ts'
+import { readRecordedWatermarks } from '../../../postgres/event-store/event-log.ts'
+import {
+  formatLensRestoreCommand,
+  formatRebuildCommands,
+  listLensProjectors,
+} from '../../../postgres/event-store/shared-projectors.ts'
+import { continueNumbering, findNumberReuse } from './event-numbers.ts'
+import { diffEventStore } from './preview.ts'
 import {
   isAlreadyLoaded,
   type LensLoad,
+  type LensLoadOutcome,
   listWrittenTables,
   loadLenses,
-  mayOnlyRewind,
   requireLoadable,
   requireWatermarksArtifact,
   type SelectedLens,
@@ -38,12 +45,15 @@ import { listBaselineCommands, runCheckCommand } from './verify.ts'
 export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
   restoreOptions: ['parts', 'mode', 'sequence', ...databaseInPlace.restoreOptions],
   identify: databaseInPlace.identify,
-  diff: databaseInPlace.diff,
+  diff: diffEventStore,
   async check(job) {
     const { parts, sequence } = job.options
     requireValidOptions(job.options)
     if (sequence !== undefined) requireRewindable(job.config.events, job.manifest, sequence)
-    if (!parts) return databaseInPlace.check(job)
+    if (!parts) {
+      const reuse = await findNumberReuse(job)
+      return [...(await databaseInPlace.check(job)), ...(reuse ? [reuse] : [])]
+    }
     requireWatermarksArtifact(job.manifest)
     await withClient(job.connection, {}, async (client) => {
       const lenses = await selectLenses(client, job)
@@ -60,6 +70,8 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
         if (sequence !== undefined)
           warnings.push(...(await rewindToEvent(job.config.events, connection, job.manifest, sequence, role)))
       })
+      // A retried commit cannot tell what its first attempt has found.
+      warnings.push(...toWarnings('dependents', await findNumberReuse(job)))
       return warnings.length > 0 ? { ...staged, warnings: [...(staged.warnings ?? []), ...warnings] } : staged
     }
     const selected = job.manifest.artifacts.filter(({ part }) => parts.includes(part))
@@ -69,13 +81,7 @@ export const eventStoreInPlace: InPlace<EventStoreConfig, string> = {
       staged: '',
     }
   },
-  async commit(job, oid) {
-    const { parts, sequence } = job.options
-    if (parts) return commitLenses(job)
-    const result = await databaseInPlace.commit(job, oid)
-    if (sequence !== undefined) result.notes?.push(...describeRewind(job.config.events, job.manifest, sequence))
-    return result
-  },
+  commit: (job, oid) => (job.options.parts ? commitLenses(job) : commitEventStore(job, oid)),
   async rollback(job) {
     await (job.options.parts ? dropLogin(job.connection, await readLoginName(job)) : databaseInPlace.rollback(job))
   },
@@ -118,6 +124,24 @@ function requireValidOptions({
     refuse('sequence', 'Cannot restore a lens up to an event', 'omit --target, or rebuild the lens from the events')
 }
 
+/** Replaces the live database. The restored one continues after the last event number of the old one. */
+async function commitEventStore(job: ConfirmedJob<EventStoreConfig>, oid: string): Promise<InPlaceCommitResult> {
+  const { sequence, server } = job.options
+  const isLive = server?.isSource !== false
+  let numbering: Awaited<ReturnType<typeof continueNumbering>> = {}
+  const result = await commitDatabase(job, oid, async (live, staging) => {
+    if (isLive) numbering = await continueNumbering(job, live, staging)
+  })
+
+  const rewound = sequence === undefined ? [] : describeRewind(job.config.events, job.manifest, sequence, { isLive })
+  const warnings = [...(result.warnings ?? []), ...toWarnings('dependents', numbering.warning)]
+  return {
+    ...result,
+    notes: [...(result.notes ?? []), ...rewound, ...(numbering.note ? [numbering.note] : [])],
+    warnings: warnings.length > 0 ? warnings : undefined,
+  }
+}
+
 /** Loads the selected lenses into the live database, and returns a note for the operator about each lens. */
 async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<InPlaceCommitResult> {
   const binDir = await findLoadBinDir(job)
@@ -139,14 +163,15 @@ async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<InPlac
   })
   const load = { ...job, binDir, lenses, mode: job.options.mode ?? 'empty' }
   const role = await readLoginName(job)
+  let outcome: LensLoadOutcome = { hasLiveRows: false, hasLateEvents: false }
   if (load.mode !== 'empty' || !(await isAlreadyLoaded(load))) {
     await withClient(job.connection, {}, (client) => requireLoadable(client, job, lenses))
     job.onProgress({ phase: 'load' })
-    await withTableWriter({ ...job, tables: listWrittenTables(job, lenses), role }, (connection) =>
-      loadLenses({ ...load, connection }),
-    )
+    const tables = listWrittenTables(job, lenses)
+    outcome = await withTableWriter({ ...job, tables, role }, (writer) => loadLenses(load, writer))
   } else await dropLogin(job.connection, role)
-  const notes = lenses.map((lens) => describeLensRestore(load, lens))
+  warnings.push(...warnOfRepeatedEvents(load, outcome))
+  const notes = lenses.map((lens) => describeLensRestore(load, lens, outcome))
   return {
     database: lenses.map(({ name }) => name).join(', '),
     notes,
@@ -154,18 +179,34 @@ async function commitLenses(job: ConfirmedJob<EventStoreConfig>): Promise<InPlac
   }
 }
 
-function describeLensRestore(load: LensLoad, { name, projectors }: SelectedLens): string {
-  const { settled } = readRecordedLog(load.manifest)
+function describeLensRestore(
+  { manifest }: LensLoad,
+  { name, projectors }: SelectedLens,
+  outcome: LensLoadOutcome,
+): string {
   const positions = projectors.map((projector) => {
-    const watermark = readRecordedWatermark(load.manifest, projector)
-    const isCapped = watermark !== undefined && watermark > settled
-    const from = isCapped ? `${settled}, before the events that were not committed yet` : (watermark ?? 'the beginning')
-    return mayOnlyRewind(load, projector)
-      ? `${projector} continues from ${from} or earlier`
-      : `${projector} continues from ${from}`
+    const recorded = readRecordedWatermarks(manifest, projector)
+    if (!recorded) return `${projector} continues from the beginning`
+    const { rows, least, most } = recorded
+    const from = least === most ? most : `its ${rows} watermarks, between ${least} and ${most}`
+    return `${projector} continues from ${from}${outcome.hasLiveRows || outcome.hasLateEvents ? ', or earlier' : ''}`
   })
-  return [
-    load.mode === 'upsert' ? `the rows of the backup were added to ${name}` : `${name} now matches the backup`,
-    ...positions,
-  ].join('; ')
+  const state = outcome.hasLiveRows ? `the rows of the backup were added to ${name}` : `${name} now matches the backup`
+  return [state, ...positions].join('; ')
+}
+
+/** Returns a warning if the projectors will process events whose effects the lenses already have. */
+function warnOfRepeatedEvents({ config, manifest, lenses }: LensLoad, outcome: LensLoadOutcome): Warning[] {
+  const { hasLiveRows, hasLateEvents } = outcome
+  if (!hasLiveRows && !hasLateEvents) return []
+  const cause = hasLateEvents
+    ? `in ${manifest.id} a watermark had passed over an event that was committed later`
+    : 'the upsert has kept rows that the backup lacks'
+  const repair = hasLateEvents
+    ? (formatRebuildCommands(config.events, lenses) ?? 'restore the lenses from another recovery point')
+    : formatLensRestoreCommand(manifest, lenses)
+  return toWarnings(
+    'dependents',
+    `${listLensProjectors(lenses).join(' and ')} will process some events twice, because ${cause}. Unless the projectors are idempotent: ${repair}`,
+  )
 }

@@ -19,13 +19,15 @@ import {
   findProjectorProblems,
   requireNames,
 } from '../../../postgres/event-store/configured-names.ts'
+import { listProjectors, listRecordedProjectors } from '../../../postgres/event-store/event-log.ts'
+import { findRemovedEvent } from '../../../postgres/event-store/processed-events.ts'
 import {
-  listProjectors,
-  listRecordedProjectors,
-  readLogSize,
-  readRecordedLog,
-  readRecordedWatermark,
-} from '../../../postgres/event-store/event-log.ts'
+  addSharingLenses,
+  formatLensRestoreCommand,
+  formatRebuildCommands,
+  listLensProjectors,
+} from '../../../postgres/event-store/shared-projectors.ts'
+import { createWatermarkHooks, LOWERED_WATERMARKS, planWatermarks } from './lens-watermarks.ts'
 import {
   type CatalogTable,
   describeMissedPartitions,
@@ -38,12 +40,7 @@ import {
   splitTableName,
 } from '../../../postgres/event-store/lenses.ts'
 import { type CopyHooks, generateCopyStatements, runPsqlScript } from './lens-script.ts'
-import {
-  buildTriggerToggles,
-  columnAsText,
-  quoteEventNames,
-  quoteQualifiedName,
-} from '../../../postgres/event-store/sql.ts'
+import { buildTriggerToggles, quoteQualifiedName } from '../../../postgres/event-store/sql.ts'
 import { selectDigestMethod } from '../../../core/points/digest-methods.ts'
 import { splitNames, unquoteLiteral } from '../../../core/sql-lexer.ts'
 
@@ -86,8 +83,8 @@ export interface SelectedLens extends Lens {
  * Finds the artifact and the live tables of each lens that the user selected.
  *
  * @throws INPUT_INVALID if a lens is not configured.
- * @throws SOURCE_UNFIT if a configured name matches nothing, the recovery point lacks the lens, or the live database
- *   lacks its tables.
+ * @throws SOURCE_UNFIT if a configured name matches nothing, another lens shares a projector, the recovery point lacks
+ *   the lens, or the live database lacks its tables.
  */
 export async function selectLenses(client: Client, job: LensJob): Promise<SelectedLens[]> {
   const { config, manifest, options } = job
@@ -118,7 +115,24 @@ export async function selectLenses(client: Client, job: LensJob): Promise<Select
     ...findOverlapProblems(config.events, lenses, tables),
     ...lenses.flatMap((lens) => describeMissedPartitions(lens, tables) ?? []),
   ])
+  requireSharingLenses(job, lenses)
   return Array.fromAsync(lenses, (lens) => selectLens(client, job, lens, tables))
+}
+
+/** Throws SOURCE_UNFIT if the restore would move the watermark of a lens that it leaves out. */
+function requireSharingLenses({ config, manifest, options }: LensJob, lenses: readonly Lens[]): void {
+  const all = addSharingLenses(config.events, lenses)
+  const missed = all.filter((lens) => !lenses.some(({ name }) => name === lens.name))
+  if (missed.length === 0) return
+  const shared = listLensProjectors(lenses).filter((projector) => listLensProjectors(missed).includes(projector))
+  const format = (some: readonly Lens[]) => formatNames(some.map(({ name }) => name))
+  throw errors.sourceUnfit(
+    `Cannot restore ${format(lenses)} without ${format(missed)}: they are linked by the watermarks of ${shared.join(' and ')}, so the others would get events twice or never`,
+    {
+      object: format(lenses),
+      next: formatLensRestoreCommand(manifest, all, options.mode === 'upsert' ? 'upsert' : 'replace'),
+    },
+  )
 }
 
 async function selectLens(
@@ -217,15 +231,18 @@ export async function requireLoadable(
     const referring = await queryColumn(client, INCOMING_FOREIGN_KEYS_SQL, listTableNames(lenses))
     if (referring.length > 0) throw unfit(`other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
   }
-  const { max } = await readLogSize(client, config.events)
-  for (const [lens, projector] of lenses.flatMap(({ name, projectors }) =>
-    projectors.map((projector) => [name, projector] as const),
-  )) {
-    const watermark = readRecordedWatermark(manifest, projector)
-    if (watermark === undefined || watermark <= max) continue
-    const next = 'choose an earlier recovery point, or rebuild the lens from the events'
-    throw unfit(`${lens} has processed events up to ${watermark}, but the live event log ends at ${max}`, next)
-  }
+
+  // The log may have grown past the watermark since a rewind, so its end proves nothing.
+  for (const { name, projectors } of lenses)
+    for (const projector of projectors) {
+      const removed = await findRemovedEvent(client, config.events, manifest, projector)
+      if (!removed) continue
+      const rebuild = formatRebuildCommands(config.events, lenses)
+      throw unfit(
+        `Cannot restore ${name} from ${manifest.id}: it has the effects of events that were removed since, because ${removed}`,
+        `choose a recovery point from after the removal${rebuild ? `, or rebuild from the events: ${rebuild}` : `: holdfast point list ${manifest.source}`}`,
+      )
+    }
 }
 
 /**
@@ -269,45 +286,73 @@ export async function isAlreadyLoaded(load: LensLoad): Promise<boolean> {
   return isEqual && hasRows
 }
 
-export async function loadLenses(load: LensLoad): Promise<void> {
+/** The ways in which loaded lenses can disagree with their watermarks. Either makes a projector see events twice. */
+export interface LensLoadOutcome {
+  /** True if an upsert has kept rows that the backup lacks. */
+  hasLiveRows: boolean
+  /** True if a watermark was set before an event that was still uncommitted in the backup. */
+  hasLateEvents: boolean
+}
+
+/**
+ * Loads the rows and the watermarks of the lenses in one transaction.
+ *
+ * @param writer - The connection string for that transaction.
+ */
+export async function loadLenses(load: LensLoad, writer: string): Promise<LensLoadOutcome> {
   const { config, manifest, artifacts, lenses, mode } = load
-  const watermarks = config.events.watermarks.table
   const tables = listTableNames(lenses)
   const written = listWrittenTables(load, lenses)
-  const { triggers, views } = await withClient(load.connection, {}, async (client) => ({
+  const { triggers, views, plan } = await withClient(load.connection, {}, async (client) => ({
     triggers: await buildTriggerToggles(client, written),
     views: await listViewsToRefresh(client, [...tables, ...lenses.flatMap((lens) => lens.views)]),
+    plan: await planWatermarks(client, config.events, manifest),
   }))
   const columns = new Map<string, string>()
-  await runPsqlScript(load, async function* (digestTable) {
-    yield `begin;\n${digestSettingsSql()};\nlock table ${written.join(', ')} in share row exclusive mode;\n`
+  const outcome = { hasLiveRows: false, hasLateEvents: false }
+  await runPsqlScript({ ...load, connection: writer }, async function* (digestTable) {
+    // A running projector must not read its watermark before the load, and write its rows after it.
+    yield `begin;\n${digestSettingsSql()};\nlock table ${quoteQualifiedName(config.events.watermarks.table)};\n`
+    yield `lock table ${written.join(', ')} in share row exclusive mode;\n`
     const isSafe = isSafeToWriteSql(`array[${written.map(quoteLiteral)}]::regclass[]`)
     yield checkSql(
       `current_setting('is_superuser') = 'off' or ${isSafe}`,
       'the definitions of the tables changed before they were locked',
     )
     yield `${triggers.off};\n`
+
+    // The mode decides what happens to the live rows.
     if (mode === 'replace') yield `truncate ${tables.join(', ')};\n`
     if (mode === 'empty')
       for (const name of tables) yield checkSql(`not exists (select from ${name})`, `${name} is not empty`)
     for (const lens of lenses) {
-      const hooks = mode === 'upsert' ? upsertHooks(lens) : directCopyHooks(columns)
+      const hooks = mode === 'upsert' ? upsertHooks(lens, columns) : directCopyHooks(columns)
       yield* generateCopyStatements(await artifacts.read(lens.artifact), listTableNames([lens]), hooks)
     }
-    yield* generateCopyStatements(
-      await artifacts.read(requireWatermarksArtifact(manifest)),
-      [watermarks],
-      watermarkHooks(load),
-    )
-    // After an upsert the tables also contain live rows, so they cannot be compared with the manifest.
-    for (const name of mode === 'upsert' ? [] : tables) {
+
+    // Only an upsert may leave the tables different from the backup.
+    for (const name of tables) {
       const { rows, digest } = yield* digestTable(name, columns.get(name) ?? '')
       const expected = manifest.content?.tables[name] ?? EMPTY_TABLE
-      yield checkSql(String(rows === expected.rows && digest === expected.digest), `${name} differs from the manifest`)
+      const isEqual = rows === expected.rows && digest === expected.digest
+      if (mode === 'upsert') outcome.hasLiveRows ||= !isEqual
+      else yield checkSql(String(isEqual), `${name} differs from the manifest`)
     }
+
+    // The watermarks follow the rows.
+    const selection = { projectors: listLensProjectors(lenses), isExact: !outcome.hasLiveRows }
+    yield `create temporary table ${LOWERED_WATERMARKS} (n int) on commit drop;\n`
+    yield* generateCopyStatements(
+      await artifacts.read(requireWatermarksArtifact(manifest)),
+      [config.events.watermarks.table],
+      createWatermarkHooks(config.events, plan, selection),
+    )
+    outcome.hasLateEvents = (yield* digestTable(LOWERED_WATERMARKS, '')).rows > 0
+
     for (const view of views) yield `refresh materialized view ${view};\n`
     yield `${triggers.on};\ncommit;\n`
   })
+  return outcome
 }
 
 function checkSql(condition: string, message: string): string {
@@ -328,13 +373,14 @@ const directCopyHooks = (columns: Map<string, string>): CopyHooks => ({
   sequence: (name, value, called) => `select pg_catalog.setval(${name}, ${value}, ${called});`,
 })
 
-/** Returns load hooks that copy rows into a temporary table and then upsert the rows by primary key. */
-function upsertHooks({ tables }: SelectedLens): CopyHooks {
+/** Like {@link directCopyHooks}, but copies the rows into a temporary table, and then upserts them by primary key. */
+function upsertHooks({ tables }: SelectedLens, columnLists: Map<string, string>): CopyHooks {
   const tempTable = (name: string) => `holdfast_${tables.findIndex((table) => table.name === name)}`
   return {
     into: (name) => `pg_temp.${tempTable(name)}`,
     before: (name) => `create temporary table ${tempTable(name)} (like ${name}) on commit drop;`,
     after(name, columns) {
+      columnLists.set(name, columns)
       const key = tables.find((table) => table.name === name)?.key
       const list = columns.slice(1, -1)
       const set = splitNames(list)
@@ -363,43 +409,4 @@ export function requireWatermarksArtifact(manifest: Manifest): Artifact {
       next: 'restore the whole recovery point, or rebuild the lens from the events; add watermarks to the parts of the source for the next backup',
     },
   )
-}
-
-/**
- * Returns COPY hooks that restore the watermark of each selected projector. A watermark is the number of the last event
- * that the projector has applied to its read model.
- *
- * Events can commit out of order, so the backup's event log may have gaps. A watermark beyond the first gap is lowered
- * to that gap, so that the projector skips no event. A live watermark that is lower still is kept for the projectors
- * that `mayOnlyRewind`.
- */
-function watermarkHooks(load: LensLoad): CopyHooks {
-  const { config, manifest, lenses } = load
-  const { table: into, projector: name, sequence: mark } = quoteEventNames(config.events).watermarks
-  const settled = readRecordedLog(manifest).settled
-  const selected = lenses.flatMap(({ projectors }) => projectors)
-  const { rewound = [], replaced = [] } = Object.groupBy(selected, (projector) =>
-    mayOnlyRewind(load, projector) ? 'rewound' : 'replaced',
-  )
-  const isIn = (projectors: string[]) =>
-    `${columnAsText(config.events.watermarks.projector)} = any(array[${projectors.map(quoteLiteral).join(', ')}]::text[])`
-  const least = `(select min(p.${mark}) from pg_temp.holdfast_watermarks p where p.${name} = t.${name})`
-  return {
-    into: () => 'pg_temp.holdfast_watermarks',
-    before: () => `create temporary table holdfast_watermarks (like ${into}) on commit drop;`,
-    after: (_, columns) => `update pg_temp.holdfast_watermarks set ${mark} = ${settled} where ${mark} > ${settled};
-update ${into} t set ${mark} = least(${mark}, coalesce(${least}, 0)) where ${isIn(rewound)};
-delete from ${into} where ${isIn(replaced)};
-insert into ${into} ${columns} overriding system value select ${columns.slice(1, -1)} from pg_temp.holdfast_watermarks where ${isIn(replaced)};`,
-    sequence: () => '',
-  }
-}
-
-/**
- * Returns true if the restore must not raise the projector's watermark, because live data that the projector has
- * derived remains: in mode `upsert`, or in a lens that is not restored.
- */
-export function mayOnlyRewind({ config, lenses, mode }: LensLoad, projector: string): boolean {
-  const others = listLenses(config.events).filter((lens) => !lenses.some(({ name }) => name === lens.name))
-  return mode === 'upsert' || others.some(({ projectors }) => projectors.includes(projector))
 }

@@ -1,7 +1,10 @@
-/** Read-only checks that an event store can be backed up and matches its configuration. */
+/**
+ * Read-only checks that an event store can be backed up and matches its configuration. A mismatch degrades the backup,
+ * but never prevents it.
+ */
 import { type Client, withClient } from '../../../postgres/connection/client.ts'
 import type { Job, PreflightResult, SourcePreflightCheck } from '../../../driver-kit/job.ts'
-import { adviceCheck, noteCheck, requiredCheck } from '../../../driver-kit/checks.ts'
+import { adviceCheck, noteCheck, warningCheck } from '../../../driver-kit/checks.ts'
 import type { EventsConfig, EventStoreConfig } from '../../../postgres/dump-config.ts'
 import { preflightDatabase } from '../preflight.ts'
 import {
@@ -31,7 +34,7 @@ export async function preflightEventStore(job: Job<EventStoreConfig>): Promise<P
     await client.query('set lock_timeout = 10000')
     const problems = await findEventColumnProblems(client, events)
     result.checks.push(
-      requiredCheck(
+      warningCheck(
         'events',
         problems.length === 0,
         problems.join('; ') || listEventTables(events).join(', '),
@@ -75,7 +78,7 @@ async function checkLenses(client: Client, events: EventsConfig): Promise<Source
   const uncovered = listUncoveredTables(events, tables)
   const coverage = uncovered.length === 0 ? 'every table is accounted for' : `no lens covers ${formatNames(uncovered)}`
   const checks = [
-    { ...requiredCheck('lenses', problems.length === 0, detail, NAMES_ADVICE), allowsSafetyBackup: true },
+    warningCheck('lenses', problems.length === 0, detail, NAMES_ADVICE),
     adviceCheck('derived data', uncovered.length === 0, coverage, UNCOVERED_ADVICE),
   ]
   if (projectors.length > 0 || lenses.length === 0) return checks

@@ -1,7 +1,7 @@
 /** Restores an event store to a new instance, and rewinds a restored store to a given event number. */
 import { errors, hasErrorCode, messageOf } from '../../../core/errors.ts'
-import type { Manifest } from '../../../core/records/schemas.ts'
-import type { Warning } from '../../../core/warnings.ts'
+import { getHistoryTime, type Manifest } from '../../../core/records/schemas.ts'
+import { toWarnings, type Warning } from '../../../core/warnings.ts'
 import { type Client, withClient } from '../../../postgres/connection/client.ts'
 import { withUserSearchPath } from '../../../postgres/connection/session-settings.ts'
 import type { ReplayStopTarget, RestoreJob, RestoreOutput } from '../../../driver-kit/job.ts'
@@ -16,20 +16,30 @@ import {
   requireNames,
 } from '../../../postgres/event-store/configured-names.ts'
 import {
+  findLogShortfall,
+  hasRecordedLog,
   listRecordedProjectors,
   readLogSize,
   readRecordedLog,
-  readRecordedWatermark,
+  readRecordedWatermarks,
 } from '../../../postgres/event-store/event-log.ts'
 import {
   coversTable,
+  type Lens,
   listCatalogTables,
   listLenses,
   listViewsToRefresh,
+  MISSING_LENSES_KEY,
   matchesTable,
   warnOfUncoveredTables,
 } from '../../../postgres/event-store/lenses.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames } from '../../../postgres/event-store/sql.ts'
+import { listDerivedPatterns } from '../../../postgres/event-store/derived-tables.ts'
+import {
+  addSharingLenses,
+  formatRebuildCommands,
+  listLensProjectors,
+} from '../../../postgres/event-store/shared-projectors.ts'
 import { withTableWriter } from './table-writer.ts'
 import { checkInvariants } from './verify.ts'
 import { formatFailedCheck } from '../../../driver-kit/checks.ts'
@@ -39,7 +49,8 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
   const sequence = stopAt ? requireTargetSequence(stopAt) : job.options.sequence
   if (sequence !== undefined) requireRewindable(config.events, manifest, sequence)
   const restored = await restoreDatabase(job, { loadsAllRows: true })
-  if (sequence === undefined) return restored
+  if (sequence === undefined)
+    return { ...restored, warnings: [...(restored.warnings ?? []), ...warnOfDerivedTables(job)] }
   job.onProgress({ phase: 'rewind' })
   const target = { ...restored.target }
   const rewind = (role?: string) => rewindToEvent(config.events, target.connection, manifest, sequence, role)
@@ -53,9 +64,16 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
     ...restored,
     target,
     stoppedAt: { sequence: String(sequence), paused: false },
-    notes: describeRewind(config.events, manifest, sequence),
+    notes: [...(restored.notes ?? []), ...describeRewind(config.events, manifest, sequence, { isLive: false })],
     warnings: warnings.length > 0 ? warnings : undefined,
   }
+}
+
+/** Returns a warning if a table restore names a part of a lens, because a copy-back moves no watermark with the rows. */
+function warnOfDerivedTables({ config, manifest, options }: RestoreJob<EventStoreConfig>): Warning[] {
+  const derived = options.tables?.filter((table) => matchesTable(listDerivedPatterns(config.events), table)) ?? []
+  const message = `A copy-back into ${derived.join(', ')} can make a lens disagree with its watermarks. To restore both together: holdfast restore ${manifest.source} --in-place --part LENS --mode replace`
+  return toWarnings('dependents', derived.length > 0 ? message : undefined)
 }
 
 function requireTargetSequence(target: ReplayStopTarget): number {
@@ -65,7 +83,7 @@ function requireTargetSequence(target: ReplayStopTarget): number {
     `Cannot recover an event store by ${given.join(', ') || 'nothing'}: the target must be an event number`,
     {
       object: 'target',
-      next: 'add a target like --target sequence=12345; to recover by time, use a source with the driver postgres-physical',
+      next: 'add a target like --target sequence=12345; for a moment, use --time',
     },
   )
 }
@@ -80,40 +98,17 @@ function requireTargetSequence(target: ReplayStopTarget): number {
 export function planEventRecovery(target: ReplayStopTarget, manifests: readonly Manifest[]) {
   const sequence = requireTargetSequence(target)
   const points = manifests
-    .filter(({ inventory }) => inventory?.['event log'])
-    .toSorted((a, b) => (a.createdAt < b.createdAt ? -1 : 1))
-  const selected = points.find((manifest) => readRecordedLog(manifest).settled >= BigInt(sequence)) ?? points.at(-1)
-  if (!selected)
-    throw errors.targetOutOfRange('Cannot recover to an event: no recovery point has an event log', {
-      object: 'sequence',
-      next: 'take a backup first',
-    })
-  requireSettled(selected, sequence)
-  return { label: selected.id, timeline: 1, pointId: selected.id }
-}
+    .filter(hasRecordedLog)
+    .toSorted((a, b) => Date.parse(getHistoryTime(a)) - Date.parse(getHistoryTime(b)))
+  const selected = points.find((manifest) => findLogShortfall(manifest, sequence) === undefined)
+  if (selected) return { label: selected.id, timeline: 1, pointId: selected.id }
 
-/**
- * Checks that a recovery point of an event store contains every committed event up to the event number `sequence`.
- *
- * @throws TARGET_OUT_OF_RANGE if any of these events may be missing. Always thrown for an imported recovery point,
- *   which does not record how complete its event log is.
- */
-function requireSettled(manifest: Manifest, sequence: number): void {
-  const object = `${manifest.source}/${manifest.id}`
-  if (manifest.imported)
-    throw errors.targetOutOfRange(
-      `Cannot restore ${object} up to event ${sequence}: it was imported, and does not record how far its event log is complete`,
-      { object, next: 'restore it without --target, or choose a recovery point that Holdfast took' },
-    )
-  const { max, settled, inFlightNumbers } = readRecordedLog(manifest)
-  if (BigInt(sequence) <= settled) return
-  const reason =
-    settled < max
-      ? `its event log ends at ${max}, but is known to be complete only up to ${settled}: the events ${inFlightNumbers} may have been committed later`
-      : `its event log ends at ${max}`
-  throw errors.targetOutOfRange(`Cannot restore ${object} up to event ${sequence}: ${reason}`, {
-    object,
-    next: `choose a later recovery point, or an event up to ${settled}`,
+  const newest = points.at(-1)
+  const source = manifests[0]?.source ?? 'SOURCE'
+  const reason = newest ? `. The newest is ${newest.id}, and ${findLogShortfall(newest, sequence)}` : ''
+  throw errors.targetOutOfRange(`No recovery point has the event ${sequence}${reason}`, {
+    object: 'sequence',
+    next: `if the live database has that event, take a backup, and repeat the command: holdfast backup ${source}`,
   })
 }
 
@@ -124,13 +119,25 @@ function requireSettled(manifest: Manifest, sequence: number): void {
  * @throws SOURCE_UNFIT if a projector, schema or table of a lens matches nothing in the recovery point.
  */
 export function requireRewindable(events: EventsConfig, manifest: Manifest, sequence: number): void {
-  requireSettled(manifest, sequence)
+  const object = `${manifest.source}/${manifest.id}`
+  const shortfall = findLogShortfall(manifest, sequence)
+  if (shortfall)
+    throw errors.targetOutOfRange(`Cannot restore ${object} up to event ${sequence}: ${shortfall}`, {
+      object,
+      next: 'leave out the recovery point, so that Holdfast selects one with that event. Or restore it without --target',
+    })
+
+  // The backup has warned of the lenses that it did not find. A projector without a watermark is doubtful only if an
+  // unknown name has one instead.
   const lenses = listLenses(events)
-  const patterns = lenses.flatMap((lens) => lens.patterns)
+  const missing = String(manifest.inventory?.[MISSING_LENSES_KEY]?.['tables'] ?? '').split(' ')
+  const patterns = lenses.flatMap((lens) => lens.patterns).filter((pattern) => !missing.includes(pattern))
+  const recorded = listRecordedProjectors(manifest)
+  const hasUnknownName = recorded.some((name) => !listLensProjectors(lenses).includes(name))
   requireNames(
-    `restore ${manifest.source}/${manifest.id} up to event ${sequence}`,
+    `restore ${object} up to event ${sequence}`,
     [
-      ...findProjectorProblems(lenses, listRecordedProjectors(manifest)),
+      ...(hasUnknownName ? findProjectorProblems(lenses, recorded) : []),
       ...findPatternProblems(patterns, Object.keys(manifest.content?.tables ?? {})),
     ],
     'make events.lenses of the source match this recovery point, or restore it without a target event',
@@ -138,29 +145,33 @@ export function requireRewindable(events: EventsConfig, manifest: Manifest, sequ
 }
 
 /**
- * Returns the read models (called lenses) that may contain the effects of events after the event number `sequence`.
- * These effects cannot be undone, so the read models must be emptied and rebuilt. `position` is the last event that a
- * read model processed, if recorded.
+ * Returns the lenses that a rewind to the event number `sequence` empties: those that may have the effects of later
+ * events, and those that share a projector with them. `position` is the last event that a lens has processed, if
+ * recorded.
  */
-function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: number) {
+export function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: number) {
   const tables = Object.entries(manifest.content?.tables ?? {})
-  return listLenses(events).flatMap((lens) => {
-    const positions = lens.projectors.flatMap((projector) => readRecordedWatermark(manifest, projector) ?? [])
-    const position = positions.sort((a, b) => Number(a - b)).at(-1)
+  const findPosition = ({ projectors }: Lens) =>
+    projectors
+      .flatMap((projector) => readRecordedWatermarks(manifest, projector)?.most ?? [])
+      .sort((a, b) => Number(a - b))
+      .at(-1)
+  const ahead = listLenses(events).filter((lens) => {
+    const position = findPosition(lens)
     const hasRows = () => tables.some(([name, { rows }]) => rows > 0 && matchesTable(lens.patterns, name))
-    return (position === undefined ? hasRows() : position > BigInt(sequence)) ? [{ ...lens, position }] : []
+    return position === undefined ? hasRows() : position > BigInt(sequence)
   })
+  return addSharingLenses(events, ahead).map((lens) => ({ ...lens, position: findPosition(lens) }))
 }
 
 /**
  * Rewinds a restored event store to the event number `target` in one transaction. Deletes later events and their outbox
  * rows, moves the projectors' positions back, and empties the lenses (read models) that contain the effects of later
- * events. The SQL sequence is not reset, so event numbers are never reused. Materialized views of the changed tables
- * are refreshed.
+ * events. The SQL sequence is not reset. Materialized views of the changed tables are refreshed.
  *
  * @param role - Required on a live server: the name for a temporary login, in case the tables can run user-defined
  *   code.
- * @returns A warning if the database has tables that no lens covers.
+ * @returns Warnings if the log has no event `target`, or the database has tables that no lens covers.
  */
 export async function rewindToEvent(
   events: EventsConfig,
@@ -190,12 +201,6 @@ export async function rewindToEvent(
     try {
       // No CASCADE, which would silently empty other tables that refer to a lens.
       if (lensTables.length > 0) await client.query(`truncate ${lensTables.join(', ')}`)
-      const setWatermark = `update ${watermarks.table} set ${watermarks.sequence}`
-      const projectors = ahead.flatMap((lens) => lens.projectors)
-      await client.query(`${setWatermark} = 0 where ${columnAsText(events.watermarks.projector)} = any($1)`, [
-        projectors,
-      ])
-      await client.query(`${setWatermark} = $1 where ${watermarks.sequence} > $1`, [target])
       await client.query(`delete from ${outbox.table} where ${outbox.sequence} > $1`, [target])
       await client.query(`delete from ${table} where ${sequence} > $1`, [target])
     } catch (error) {
@@ -205,23 +210,30 @@ export async function rewindToEvent(
         next: 'restore to a new instance without --target, and find the rows that reference these events',
       })
     }
+
+    // The target need not be the number of an event.
+    const { max } = await readLogSize(client, events)
+    const setWatermark = `update ${watermarks.table} set ${watermarks.sequence}`
+    const isOfEmptiedLens = `${columnAsText(events.watermarks.projector)} = any($1)`
+    await client.query(`${setWatermark} = 0 where ${isOfEmptiedLens}`, [listLensProjectors(ahead)])
+    await client.query(`${setWatermark} = $1 where ${watermarks.sequence} > $1`, [String(max)])
     await client.query(triggers.on)
     for (const view of views) await client.query(withUserSearchPath(`refresh materialized view ${view}`))
 
-    const { max } = await readLogSize(client, events)
     const failed = (await checkInvariants(client, events, max)).filter(({ ok }) => !ok)
     const failures = failed.map(formatFailedCheck)
     if (failed.length > 0) throw errors.verifyFailed(failures.join('; '), { object: events.table })
     await client.query('commit')
     const remaining = await listCatalogTables(client)
     for (const name of listTableNames(remaining)) if (lensTables.includes(name)) await client.query(`analyze ${name}`)
-    if (readRecordedLog(manifest).max <= BigInt(target)) return []
-    return warnOfUncoveredTables(
-      events,
-      remaining,
-      'dependents',
-      `these tables may still have the effects of events after ${target}`,
+    const isShort = max < BigInt(target)
+    const warnings = toWarnings(
+      'point-choice',
+      isShort ? `${manifest.id} has no event ${target}, so the log ends at ${max}` : undefined,
     )
+    if (readRecordedLog(manifest).max <= BigInt(target)) return warnings
+    const effect = `these tables may still have the effects of events after ${target}`
+    return [...warnings, ...warnOfUncoveredTables(events, remaining, 'dependents', effect)]
   }
   const rewindAs = (writer: string) => withClient(writer, {}, rewind)
   return role === undefined ? rewindAs(connection) : withTableWriter({ connection, tables: written, role }, rewindAs)
@@ -230,24 +242,36 @@ export async function rewindToEvent(
 /**
  * Returns notes for the operator after an event store was rewound. The notes name the lenses (read models) to rebuild,
  * and any other projectors that had processed the deleted events.
+ *
+ * @param isLive - False for a new instance or a copy. A rebuild would then clear the lenses of the live system instead.
  */
-export function describeRewind(events: EventsConfig, manifest: Manifest, sequence: number): string[] {
-  const ahead = findLensesAhead(events, manifest, sequence)
-  const own = new Set(listLenses(events).flatMap(({ projectors }) => projectors))
+export function describeRewind(
+  events: EventsConfig,
+  manifest: Manifest,
+  sequence: number,
+  { isLive }: { isLive: boolean },
+): string[] {
+  const own = listLensProjectors(listLenses(events))
   const others = listRecordedProjectors(manifest).filter(
-    (projector) => !own.has(projector) && (readRecordedWatermark(manifest, projector) ?? 0n) > BigInt(sequence),
+    (projector) =>
+      !own.includes(projector) && (readRecordedWatermarks(manifest, projector)?.most ?? 0n) > BigInt(sequence),
   )
+  const describeCause = (position: bigint | undefined) => {
+    if (position === undefined) return 'had processed events that its watermark does not show'
+    return position > BigInt(sequence)
+      ? `had processed events up to ${position}`
+      : 'shares a projector with an emptied lens'
+  }
   return [
-    ...ahead.map(({ name, projectors, position, projections }) => {
-      const processed = position === undefined ? 'that its watermark does not show' : `up to ${position}`
-      const rebuild =
-        projections.map((projection) => `holdfast projection rebuild ${projection}`).join(' && ') || 'run its projector'
-      return `${name} had processed events ${processed}, so it was emptied, and the watermark of ${projectors.join(' and ')} is 0. To rebuild it: ${rebuild}`
+    ...findLensesAhead(events, manifest, sequence).map((lens) => {
+      const rebuild = isLive
+        ? (formatRebuildCommands(events, [lens]) ?? 'run its projector')
+        : 'run a separate projector against this copy of the database'
+      return `${lens.name} ${describeCause(lens.position)}, so it was emptied, and the watermark of ${lens.projectors.join(' and ')} is 0. To rebuild it: ${rebuild}`
     }),
     ...others.map(
       (projector) =>
-        `${projector} was set back to ${sequence}. Any data that it stores elsewhere still has the removed events`,
+        `${projector} was set back to ${sequence}${isLive ? '. Any data that it stores elsewhere still has the removed events' : ''}`,
     ),
-    `event numbers are not reused: numbering continues after the removed events`,
   ]
 }

@@ -13,7 +13,12 @@ import type { VerifyJob } from '../../../driver-kit/job.ts'
 import { equalCheck, runCheck } from '../../../driver-kit/checks.ts'
 import type { EventsConfig, EventStoreConfig } from '../../../postgres/dump-config.ts'
 import { verifyDatabase } from '../../../postgres/verify/verify-dump.ts'
-import { countEventsUpTo, readLogSize, readRecordedLog } from '../../../postgres/event-store/event-log.ts'
+import {
+  countEventsUpTo,
+  hasRecordedLog,
+  readLogSize,
+  readRecordedLog,
+} from '../../../postgres/event-store/event-log.ts'
 import { quoteEventNames } from '../../../postgres/event-store/sql.ts'
 
 export async function verifyEventStore(job: VerifyJob<EventStoreConfig>): Promise<VerificationCheck[]> {
@@ -23,11 +28,10 @@ export async function verifyEventStore(job: VerifyJob<EventStoreConfig>): Promis
   const isServerDown = results.some(({ id, ok }) => id === 'engine' && !ok)
   if (isServerDown) return results
   try {
-    results.push(
-      ...(await withClient(connection, {}, (client) =>
-        withTablesOnly(client, () => checkEventLog(client, events, job.manifest)),
-      )),
-    )
+    // The backup has reported that it did not find the event tables.
+    const hasEventTables = job.manifest.imported || hasRecordedLog(job.manifest)
+    const check = (client: Client) => withTablesOnly(client, () => checkEventLog(client, events, job.manifest))
+    if (hasEventTables) results.push(...(await withClient(connection, {}, check)))
   } catch (error) {
     results.push({ id: 'event-log', name: 'events', ok: false, expected: 'readable', actual: messageOf(error) })
   }
