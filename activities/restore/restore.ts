@@ -1,4 +1,5 @@
 /** Activities that restore a recovery point to a new instance, or in place by staging and committing it. */
+import { findEventsConfig } from '../../src/config/lookup.ts'
 import type { RestoreAccess } from '../../src/config/restore-credentials.ts'
 import { type Config, isDump } from '../../src/config/schema.ts'
 import type { ItemsAtRisk, Preview } from '../../src/contract/decisions.ts'
@@ -152,7 +153,10 @@ export function createRestoreActivities(services: Services) {
 
         // The later backups must stop being the default, even if no new backup succeeds.
         const warnings = getTraits(getSourceConfig(services.config, step.source)).archivesWal
-          ? toWarnings('not-recorded', ...(await recordTimeline(services, step.source, context.signal)))
+          ? [
+              ...toWarnings('not-recorded', ...(await recordTimeline(services, step.source, context.signal))),
+              ...toWarnings('dependents', ...describeNumberReuse(config, step.source)),
+            ]
           : await recordRepair(services, step.source, toRepair(request.manifest, request.options))
         return warnings.length > 0 ? { ...result, warnings: [...(result.warnings ?? []), ...warnings] } : result
       },
@@ -196,7 +200,9 @@ function createPreviewActivities(services: Services) {
         const request = await openPoint(services, context, input)
         // Only once, because each switch makes the server archive a WAL segment.
         if (toWalTarget(options) && !isRefresh) await trySwitchWal(services, source)
-        return describeRestorePreview({ ...request, safetyBackup, ...(await inPlace.preview(request)) })
+        const { limits = [], ...preview } = await inPlace.preview(request)
+        const reuse = describeNumberReuse(services.config, source)
+        return describeRestorePreview({ ...request, ...preview, safetyBackup, limits: [...limits, ...reuse] })
       },
     ),
 
@@ -207,6 +213,14 @@ function createPreviewActivities(services: Services) {
     }),
   }
 }
+
+/** Returns a sentence for each event store on a server, because a restore of the server sets their sequences back. */
+const describeNumberReuse = (config: Config, server: string): string[] =>
+  Object.entries(config.sources).flatMap(([source, settings]) =>
+    findEventsConfig(config, source) && getTraits(settings).walSource === server
+      ? `the event numbers of ${source} may be reused, because its sequence goes back with the server. A consumer outside the database would skip such events`
+      : [],
+  )
 
 const getServer = (destination: RestoreDestination) => (isLiveDestination(destination) ? destination.server : undefined)
 

@@ -7,7 +7,7 @@ import { KNOWN_DRIVERS } from '../../src/core/records/record-features.ts'
 import { getName, type Node, walk } from './wording.ts'
 
 /** Lower this number when you remove a check. Never raise it. */
-const MAX_DRIVER_CHECKS = 56
+const MAX_DRIVER_CHECKS = 55
 
 /** These functions identify a driver as surely as its name does. Most formats belong to a single driver. */
 const PREDICATES = ['isDump', 'isCluster', 'isPostgres', 'isFolder', 'usesPgbackrest', 'getFormat']

@@ -72,7 +72,10 @@ const posts = () => asked.filter(({ method }) => method === 'POST')
 it('requests a rebuild once, with token and parameters, and polls until it completes', async () => {
   states = ['pending', 'running', 'completed']
   const { seen, done } = rebuild({ parameters: { from_sequence: 12 } })
-  expect(await done).toEqual({ response: { replay: { status: 'completed', percent: 40 } } })
+  expect(await done).toEqual({
+    response: { replay: { status: 'completed', percent: 40 } },
+    evidence: { isReported: true },
+  })
   expect(posts()).toEqual([
     {
       method: 'POST',
