@@ -1,7 +1,7 @@
 /** Tests the recoveries of an event store through the command line. The tests build on each other. */
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { queryValue } from '../../src/postgres/connection/client.ts'
-import { type Ledger, openLedger } from '../support/ledger.ts'
+import { findConfirmation, type Ledger, openLedger } from '../support/ledger.ts'
 
 let store: Ledger
 const SHARED = '--part lens_rel --part lens_sem --part lens_emo'
@@ -79,7 +79,7 @@ describe('a rewind', { timeout: 400_000 }, () => {
 
     const preview = (await store.run(`restore nexus --in-place --target sequence=${target}`)).text
     const stop = store.start([2, 3], () => false)
-    const confirmed = /holdfast restore .* --confirm \S+.*/.exec(preview)?.[0] ?? preview
+    const confirmed = findConfirmation(preview) ?? preview
     rewound = { ...(await store.run(confirmed).finally(stop)), preview }
   }, 400_000)
 
@@ -170,7 +170,7 @@ describe('the backup of the log', { timeout: 400_000 }, () => {
     await store.sql('drop schema lens_graph cascade')
     const { code, text, id } = await store.backUp()
     expect([code, text]).toEqual([3, expect.stringContaining('no table matches lens_graph.*')])
-    expect((await store.run(`restore nexus ${id} --target sequence=${event}`)).text).toContain(`event ${event}`)
+    expect((await store.run(`restore nexus ${id} --target sequence=${event}`)).text).toContain('lens_rel had processed')
   })
 
   it('is degraded by a missing outbox, and passes its verification', async () => {

@@ -75,6 +75,9 @@ const WRONG_LENSES_SQL = FILLED.map(([projector, table]) => {
 const APPEND_SQL = `with event as (insert into event_core.event_log (world_id, event_id, amount) values ($1, $2, 1 + floor(random() * 99)) returning global_seq)
   insert into event_core.outbox table event returning global_seq::int`
 
+/** Returns the command that confirms a preview. */
+export const findConfirmation = (text: string) => /holdfast run confirm .*/.exec(text)?.[0]
+
 function openApplication(cluster: Cluster) {
   const sql = (text: string) => cluster.query(text, 'nexus')
   /** Every event that a writer has ever got for each number. */
@@ -180,10 +183,10 @@ export async function openLedger() {
     return { code, text: stdout + stderr }
   }
 
-  /** Runs a restore in place, and then the command with `--confirm` that its preview prints. */
+  /** Runs a restore in place, and confirms its preview. */
   async function restore(command: string) {
     const preview = await run(command)
-    const confirmed = /holdfast restore .* --confirm \S+.*/.exec(preview.text)?.[0]
+    const confirmed = findConfirmation(preview.text)
     return { ...(confirmed ? await run(confirmed) : preview), preview: preview.text }
   }
 

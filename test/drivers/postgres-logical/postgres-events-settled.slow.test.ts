@@ -194,7 +194,7 @@ describe('backup of lenses', () => {
     expect(omissions).toMatchObject([
       {
         cause: 'unavailable',
-        reason: expect.stringContaining('no matching tables'),
+        reason: 'it has no tables',
         names: ['the separate dump of lens_emo'],
       },
     ])

@@ -82,6 +82,8 @@ export async function backUpEventStore(job: BackupJob<EventStoreConfig>): Promis
     for (const { lens, ...part } of listScriptParts(job.config, tables)) {
       job.onProgress({ phase: part.part })
       try {
+        if (lens?.patterns.every((pattern) => missing.includes(pattern)))
+          throw errors.sourceUnfit('it has no tables', { object: part.part })
         const missed = lens && describeMissedPartitions(lens, tables)
         if (missed) throw errors.sourceUnfit(missed, { object: part.part })
         artifacts.push(...(await store(part)))
