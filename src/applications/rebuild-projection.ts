@@ -84,6 +84,9 @@ const POLL_INTERVAL_MS = 200
  * polls.
  */
 const SLOW_POLLS = 5
+/** The interval between the first readings of watermarks after a request, in polls, and the number of these readings. */
+const EARLY_POLLS = 0.05
+const EARLY_READINGS = 100
 const REQUEST_TIMEOUT_MS = 60_000
 /** The HTTP statuses of temporary conditions. Any other error status is a refusal, which a retry would only repeat. */
 const TEMPORARY_STATUSES = [408, 429, 502, 503, 504]
@@ -237,8 +240,10 @@ async function awaitEnd(
   let last = before
   let movedAt = Date.now()
   let hasStarted = false
-  for (;;) {
-    const readings = await readAgain(last, hasStarted ? SLOW_POLLS : 1)
+  for (let count = 0; ; count += 1) {
+    // A short rebuild is over at once, and new events hide that its watermark had gone back.
+    const isEarly = count < EARLY_READINGS && before.every(({ kind }) => kind === 'watermark')
+    const readings = await readAgain(last, hasStarted ? SLOW_POLLS : isEarly ? EARLY_POLLS : 1)
     isFresh = readings.map(({ position, version }, index) => {
       const first = earlier[index] as Reading
       const old = before[index] as Reading

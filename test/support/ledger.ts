@@ -58,11 +58,10 @@ const SCHEMA = `
     update event_core.projector_watermarks set last_processed_seq = last where (projector_name, world_id) = (projector, world);
   end $p$;
 
-  create procedure event_core.rebuild(projector text, world int) language plpgsql as $p$
+  create procedure event_core.clear(projector text, world int) language plpgsql as $p$
   begin
     update event_core.projector_watermarks set last_processed_seq = 0 where (projector_name, world_id) = (projector, world);
     ${forTables((table) => `delete from ${table} where world_id = world`)}
-    call event_core.project(projector, world);
   end $p$`
 
 /** The lens tables that differ from a fresh projection of the events up to their watermarks, in one snapshot. */
@@ -78,12 +77,15 @@ const APPEND_SQL = `with event as (insert into event_core.event_log (world_id, e
 /** Returns the command that confirms a preview. */
 export const findConfirmation = (text: string) => /holdfast run confirm .*/.exec(text)?.[0]
 
+const REPLAY_MS = 1_000
+
 function openApplication(cluster: Cluster) {
   const sql = (text: string) => cluster.query(text, 'nexus')
   /** Every event that a writer has ever got for each number. */
   const issued = new Map<number, Set<string>>()
+  const rebuilding = new Set<string>()
   const project = async (projectors = PROJECTORS) => {
-    for (const projector of projectors)
+    for (const projector of projectors.filter((name) => !rebuilding.has(name)))
       await sql(WORLDS.map((world) => `call event_core.project('${projector}', ${world})`).join('; '))
   }
 
@@ -107,6 +109,16 @@ function openApplication(cluster: Cluster) {
     }
   }
 
+  /** Clears a world, and projects it again. The replay takes a while, as that of a real log does. */
+  async function rebuild(projector: string, world: string): Promise<void> {
+    rebuilding.add(projector)
+    await delay(REPLAY_MS / 4)
+    await sql(`call event_core.clear('${projector}', ${world})`)
+    await delay(REPLAY_MS)
+    rebuilding.delete(projector)
+    await project([projector])
+  }
+
   /** Runs the writers and projectors until the returned function is called. They reconnect after a restore. */
   function start(worlds: number[], isRunning = (_projector: string) => true) {
     let isStopped = false
@@ -124,7 +136,7 @@ function openApplication(cluster: Cluster) {
   }
 
   return {
-    ...{ sql, append, project, start },
+    ...{ sql, append, project, rebuild, start },
     lastEvent: async () => Number((await sql('select max(global_seq) as n from event_core.event_log'))[0]?.['n']),
     listWrongLenses: async () => (await sql(WRONG_LENSES_SQL)).map(({ name }) => name),
     listReusedNumbers: () => [...issued].flatMap(([number, events]) => (events.size > 1 ? number : [])),
@@ -146,7 +158,7 @@ export async function openLedger() {
   const gateway = createServer(async (request, reply) => {
     const { world_id: world } = (await json(request)) as { world_id: string }
     reply.end('{}')
-    await app.sql(`call event_core.rebuild('${request.url?.slice(1)}', ${world})`)
+    await app.rebuild(request.url?.slice(1) ?? '', world)
   }).listen(0, '127.0.0.1')
   await once(gateway, 'listening')
   const close = () => site.close().finally(() => gateway.close())
@@ -170,7 +182,7 @@ export async function openLedger() {
       config.sources.nexus = {
         ...shared,
         events: { lenses: LENSES },
-        walSource: process.env['HOLDFAST_NO_WAL'] ? undefined : SOURCE,
+        walSource: SOURCE,
       }
       config.sources['nexus-dumps'] = { ...shared, events: { lenses: LENSES } }
       config.projections = Object.fromEntries(PROJECTORS.map((projector) => [projector, toProjection(projector)]))
