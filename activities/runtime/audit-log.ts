@@ -6,6 +6,7 @@ import { Context } from '@temporalio/activity'
 import { amendError, HoldfastError, messageOf } from '../../src/core/errors.ts'
 import { logger } from '../../src/util/logging/logger.ts'
 import { appendToAuditLogs, catchUpAuditLogs } from '../../src/repository/catalog/audit-replication.ts'
+import { nameTemporalClients, type UnnamedRequests } from './client-identity.ts'
 import type { Services } from './services.ts'
 
 export interface AuditRecordInput {
@@ -15,6 +16,7 @@ export interface AuditRecordInput {
   outcome: string
   /** The result of the run, or its failure and the steps up to that failure. */
   report: unknown
+  unnamed?: UnnamedRequests
   /**
    * The run and the ISO time of its record, if that run could not write the record itself. Every error is then
    * retryable.
@@ -30,6 +32,7 @@ export function createAuditActivities(services: Services) {
       source,
       group,
       deferred,
+      unnamed,
       ...content
     }: AuditRecordInput): Promise<{ writer: string; number: number }> {
       const preferred = config.sources[source ?? config.failoverGroups[group ?? '']?.source ?? '']?.repository
@@ -37,6 +40,7 @@ export function createAuditActivities(services: Services) {
       const { workflowId = '', runId = '' } = workflowExecution ?? {}
       const record = {
         ...content,
+        report: await nameTemporalClients(services.client, { report: content.report, unnamed }),
         subject: source ?? group,
         workflowId,
         runId,

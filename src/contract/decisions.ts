@@ -64,6 +64,8 @@ export const actorFields = { actor: z.string().min(1), authentication: z.enum(AU
 
 export const confirmationInput = z.strictObject({
   ...actorFields,
+  // Without a name, the audit record has the identity of the Temporal client.
+  actor: actorFields.actor.optional(),
   preview: z.number().int().positive().describe('the number of the preview that was reviewed'),
   reason: z.string().optional().describe('a comment for the audit log'),
 })

@@ -1,5 +1,6 @@
 /** Schemas of the fields that the inputs of several workflows share. */
 import { z } from 'zod'
+import { didYouMean } from '../core/spelling.ts'
 import { parseTime } from '../core/time/parse-time.ts'
 import { FALLBACK_TAG, IMPORTED_TAG } from '../core/points/ids.ts'
 
@@ -9,6 +10,9 @@ export const person = z
   .string()
   .min(1, 'specify the name of a person, like ana')
   .describe('who starts the run; not authenticated')
+/** The requester in a run whose input names nobody. Its audit record has the identity of the Temporal client. */
+export const UNKNOWN_REQUESTER = 'unknown'
+export const optionalPerson = person.default(UNKNOWN_REQUESTER)
 export const reason = z.string().min(1, 'specify a reason, which is stored in the audit log')
 /** Every public workflow accepts these fields. The page, the API and MCP set `requestedBy` from the login. */
 export const requester = {
@@ -126,4 +130,23 @@ export function findInternalValue(input: Record<string, unknown>): string | unde
       if (internal.includes(value))
         return `the value ${value} of ${field} is internal: only Holdfast's own workflows may set it`
   return undefined
+}
+
+/**
+ * Validates the input of a workflow or an update. `problem` lists the invalid fields, and suggests the nearest field for
+ * each unknown one.
+ */
+export function parseFields<Schema extends z.ZodType>(
+  schema: Schema,
+  input: unknown,
+): { data?: z.output<Schema>; problem?: string } {
+  const { data, error } = schema.safeParse(input, { error: describeUnknownFields })
+  return { data, problem: error && z.prettifyError(error) }
+}
+
+function describeUnknownFields(issue: z.core.$ZodRawIssue): string | undefined {
+  if (issue.code !== 'unrecognized_keys' || !(issue.inst instanceof z.ZodObject)) return undefined
+  const known = Object.keys(issue.inst.shape)
+  const describe = (key: string) => [`Unrecognized key: "${key}"`, didYouMean(key, known)].filter(Boolean).join(';')
+  return issue.keys.map(describe).join('\n✖ ')
 }

@@ -11,6 +11,7 @@ import {
   credentials,
   duration,
   group,
+  optionalPerson,
   person,
   pitrTarget,
   pointRef,
@@ -112,7 +113,7 @@ export const WORKFLOWS = {
   restore: {
     description: 'Restore a recovery point to a new instance, to a named server, or in place after a confirmation',
     get schema() {
-      return buildRestoreRequestSchema().safeExtend({ requestedBy: person })
+      return buildRestoreRequestSchema().safeExtend({ requestedBy: optionalPerson })
     },
     example: { source: 'orders', recoveryPoint: 'latest', requestedBy: 'ana' },
   },
@@ -161,7 +162,7 @@ export const WORKFLOWS = {
             .default(false)
             .describe('show the changes, and wait for a confirmation; ignored with into'),
           ...confirmable,
-          requestedBy: person,
+          requestedBy: optionalPerson,
         })
         .refine(({ into, tables }) => into === undefined || tables.length === 1, {
           error: 'a new table can be created from only one table',
@@ -221,7 +222,7 @@ export const WORKFLOWS = {
           .optional()
           .describe('the schema version before the migration, which is recorded with the backup'),
         description: z.string().optional(),
-        requestedBy: person.default('unknown'),
+        requestedBy: optionalPerson,
       })
     },
     example: { source: 'orders', schemaVersion: 3, run: 'default' },
@@ -236,7 +237,7 @@ export const WORKFLOWS = {
   keepInstance: {
     description: 'Keep a restored instance until it is discarded, instead of letting it expire',
     get schema() {
-      return discardInput.extend({ requestedBy: person })
+      return discardInput.extend({ requestedBy: optionalPerson })
     },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', requestedBy: 'ana' },
   },
@@ -313,7 +314,7 @@ export const WORKFLOWS = {
     get schema() {
       return publicInput({
         group,
-        requestedBy: person,
+        requestedBy: optionalPerson,
         discardOldData: z
           .boolean()
           .default(false)
@@ -411,7 +412,7 @@ export const WORKFLOWS = {
         repository,
         confirm,
         ...confirmable,
-        requestedBy: person.default('unknown'),
+        requestedBy: optionalPerson,
       })
     },
     example: { source: 'orders', recoveryPoint: '20251018_214530_manual', confirm: '20251018_214530_manual' },
@@ -501,6 +502,10 @@ export const WORKFLOWS = {
 export type WorkflowType = keyof typeof WORKFLOWS
 /** The input of a workflow as a caller writes it: fields with a default are optional. */
 export type WorkflowInput<T extends WorkflowType> = z.input<(typeof WORKFLOWS)[T]['schema']>
+/** A workflow that a result suggests. `input` is complete, and can be passed to `temporal workflow start`. */
+export type NextWorkflow = {
+  [T in WorkflowType]: { description: string; workflowType: T; input: WorkflowInput<T> }
+}[WorkflowType]
 /** The input of a workflow after validation, with its defaults applied. */
 export type ParsedInput<T extends WorkflowType> = z.output<(typeof WORKFLOWS)[T]['schema']>
 /**

@@ -2,12 +2,18 @@
 import { quoteShellArg } from '../core/shell.ts'
 import type { RunView } from './updates-and-signals.ts'
 
+/** Lists the updates that end the present wait of a failover, failback or rebuild, the most likely first. */
+export function listRunActions({ awaiting, decision, isIrreversible }: RunView): string[] {
+  const actions = awaiting?.actions ?? (decision?.kind === 'approval' ? ['approve', 'reject', 'abort'] : [])
+  return actions.filter((action) => action !== 'abort' || !isIrreversible)
+}
+
 /**
  * Lists the commands that end the present wait of a failover, failback or rebuild, the most likely first. Empty if it
  * needs no operator. The operator replaces the placeholders `<text>` and `<name>`.
  */
 export function listRunCommands(workflowId: string, view: RunView): string[] {
-  const { awaiting, decision, plan, isIrreversible, isCancellable } = view
+  const { awaiting, plan, isIrreversible, isCancellable } = view
   const id = quoteShellArg(workflowId)
   if (isCancellable) return [`holdfast run cancel ${id}`]
   const options: Record<string, string | false> = {
@@ -15,14 +21,11 @@ export function listRunCommands(workflowId: string, view: RunView): string[] {
     attestFenced: '--second <name>',
     continueUnplanned: !isIrreversible && '--accept-loss',
   }
-  const actions = awaiting?.actions ?? (decision?.kind === 'approval' ? ['approve', 'reject', 'abort'] : [])
-  return actions
-    .filter((action) => action !== 'abort' || !isIrreversible)
-    .map((action) => {
-      const name = action === 'abort' ? 'cancel' : action.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
-      const option = action.endsWith('Step') ? quoteShellArg(awaiting?.subject ?? '') : options[action]
-      return ['holdfast run', name, id, option, '--reason <text>'].filter(Boolean).join(' ')
-    })
+  return listRunActions(view).map((action) => {
+    const name = action === 'abort' ? 'cancel' : action.replace(/[A-Z]/g, (letter) => `-${letter.toLowerCase()}`)
+    const option = action.endsWith('Step') ? quoteShellArg(awaiting?.subject ?? '') : options[action]
+    return ['holdfast run', name, id, option, '--reason <text>'].filter(Boolean).join(' ')
+  })
 }
 
 /**

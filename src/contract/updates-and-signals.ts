@@ -3,6 +3,7 @@ import { defineQuery, defineSignal, defineUpdate } from '@temporalio/workflow'
 import { z } from 'zod'
 import type { Authentication } from '../core/person-names.ts'
 import { actorFields, type PendingDecision } from './decisions.ts'
+import type { NextWorkflow } from './inputs.ts'
 import type { RunPhase } from './search-attributes.ts'
 import type { StepIdentity } from './steps.ts'
 import { time } from './input-fields.ts'
@@ -103,6 +104,8 @@ export interface RunView {
     at: string
     actor: string
     authentication?: Authentication
+    /** The ID of an update that named no actor. The audit record gets the identity of its client from the history. */
+    updateId?: string
     action: string
     reason: string
     step?: string
@@ -179,4 +182,6 @@ export interface RunCompletion {
   recordMissing?: string
   /** The time that the run and its children waited for people. Absent if they did not wait. */
   waitingSeconds?: number
+  /** The workflows that may follow this run. Absent if there are none. */
+  nextWorkflows?: NextWorkflow[]
 }

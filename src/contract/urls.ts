@@ -24,15 +24,22 @@ export const runApiPath = (run: string): string => `/api/v1${runPagePath(run)}`
 export const DEFAULT_WEB_PORT = 8600
 
 /**
- * The filter that hides Holdfast's internal runs in the Temporal UI: the locks, the check for incidents, the probes and the stored values.
+ * The list filter that hides Holdfast's internal runs. It names the types to hide, so that a run with a mistyped type
+ * stays visible.
  */
-const OPERATOR_RUNS_FILTER = [
+export const OPERATOR_RUNS_FILTER = [
   'resourceLock',
   'notify',
   'watchGroups',
   'expectedRecords',
   'livenessProbe',
   'storedValue',
+  'streamWal',
+  'readWindows',
+  'listInstances',
+  'recordFence',
+  'writeDeferredRecord',
+  'rehearseSwitch',
 ]
   .map((type) => `\`WorkflowType\`!="${type}"`)
   .join(' AND ')

@@ -17,6 +17,14 @@ const OIDC_NAME = /^(.*) \(oidc:([0-9a-f]+)\)$/
  */
 export const formatOidcName = (displayName: string, accountId: string): string => `${displayName} (oidc:${accountId})`
 
+/** Returns the name of a Temporal client that has named no person. The client chooses its own identity. */
+export const formatClientName = (identity?: string | null): string =>
+  identity ? `the Temporal client ${identity}` : 'a Temporal client'
+
+/** Returns a recorded name for display, with a remark if it was not authenticated. */
+export const formatRecordedName = (name: string, authentication = 'declared'): string =>
+  authentication === 'declared' ? `${name} (not authenticated)` : name
+
 /** Returns a name without the ID of an OIDC account. */
 export const getDisplayName = (name: string): string => OIDC_NAME.exec(name)?.[1] ?? name
 

@@ -248,6 +248,7 @@ const runView = z.object({
       authentication: text
         .optional()
         .describe('how the server identified the actor; absent if the name was only declared'),
+      updateId: text.optional().describe('the ID of the Temporal update, if it named no actor'),
       action: text,
       reason: text,
       step: text.optional(),

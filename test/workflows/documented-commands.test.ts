@@ -1,22 +1,23 @@
 /**
- * Runs the `temporal` commands of docs/workflows.md as they are written, against real workflows with fake activities.
+ * Runs the `temporal` commands of README.md and docs/workflows.md as they are written, against real workflows with fake activities.
  */
 import { readFileSync } from 'node:fs'
-import { dirname } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
-import { findProgram } from '../../scripts/toolbox/find.ts'
 import { WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
 import { DRILL_UPDATES, UPDATES, viewQuery } from '../../src/contract/updates-and-signals.ts'
-import { run } from '../../src/util/process/run.ts'
+import { OPERATOR_RUNS_FILTER } from '../../src/contract/urls.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { validateWorkflowInput } from '../../src/temporal/runs/control.ts'
 import { atApproval } from '../support/workflows/operator.ts'
 import { failoverGroupFakes } from '../support/workflows/pair.ts'
 import { sourceFakes } from '../support/workflows/source.ts'
 import { openStage, type Stage } from '../support/workflows/stage.ts'
+import { awaitDetails, findUpdateCommand, runTemporalCommand } from '../support/workflows/temporal-cli.ts'
+import * as workflows from '../../workflows/index.ts'
 
-const COMMANDS =
-  readFileSync(new URL('../../docs/workflows.md', import.meta.url), 'utf8').match(/^temporal workflow .*/gm) ?? []
+const readCommands = (file: string): string[] =>
+  readFileSync(new URL(`../../${file}`, import.meta.url), 'utf8').match(/^temporal workflow .*/gm) ?? []
+const COMMANDS = readCommands('docs/workflows.md')
 
 let stage: Stage
 beforeAll(async () => {
@@ -28,13 +29,7 @@ afterAll(() => stage?.close())
 async function runDocumented(text: string, planHash = ''): Promise<string> {
   const command = COMMANDS.find((line) => line.includes(text))
   expect(command, text).toBeDefined()
-  const { address: TEMPORAL_ADDRESS, namespace: TEMPORAL_NAMESPACE } = stage.temporal
-  const env = {
-    TEMPORAL_ADDRESS,
-    TEMPORAL_NAMESPACE,
-    PATH: `${dirname(findProgram('temporal'))}:${process.env['PATH']}`,
-  }
-  return (await run({ program: 'sh', args: ['-c', String(command).replace('HASH', planHash)], env })).stdout
+  return runTemporalCommand(stage, String(command).replace('HASH', planHash))
 }
 
 test('every public workflow has a start command with a valid input, and accepts a requester and a reason', () => {
@@ -84,5 +79,24 @@ test('restores to a new instance, and in place after the confirmation, and lists
     await until(hasLock, { timeoutMs: 120_000, label: 'the lock to be listed' })
     const listed = await runDocumented('workflow list')
     expect([listed.includes('restore/orders/1'), listed.includes('resourceLock')]).toEqual([true, false])
+  })
+})
+
+test('the filters of the manual and of the link to the UI hide every internal workflow type', () => {
+  const internal = Object.keys(workflows).filter(
+    (type) => type === 'notify' || !(type in WORKFLOWS || type === 'default'),
+  )
+  for (const filter of [OPERATOR_RUNS_FILTER, COMMANDS.find((line) => line.includes('workflow list')) ?? ''])
+    expect([...filter.matchAll(/["'](\w+)["']/g)].map(([, type]) => type).sort()).toEqual(internal.sort())
+})
+
+test('the commands of the README take a backup, and start a failover that its details let a person approve', async () => {
+  const [backup = '', start = ''] = readCommands('README.md')
+  await stage.play({ ...sourceFakes(), ...failoverGroupFakes() }, async () => {
+    expect(await runTemporalCommand(stage, backup)).toContain('"outcome":"success"')
+    await runTemporalCommand(stage, start)
+    const failover = stage.client.workflow.getHandle('failover/shop')
+    await runTemporalCommand(stage, findUpdateCommand(await awaitDetails(failover, 'would be lost'), 'approve'))
+    expect(await failover.result()).toMatchObject({ mode: 'planned', to: 'west' })
   })
 })

@@ -19,6 +19,7 @@ import { withFailureConversion } from '../support/workflows/failing.ts'
 import { PLAN } from '../support/workflows/pair.ts'
 import { createGate } from '../support/workflows/source.ts'
 import { failureOf, type Fakes, openStage, type Stage } from '../support/workflows/stage.ts'
+import { awaitDetails, findUpdateCommand, runTemporalCommand } from '../support/workflows/temporal-cli.ts'
 import { createAuditFixture } from '../support/audit-fixture.ts'
 
 const WAIT = { timeoutMs: 120_000, everyMs: 200 }
@@ -134,6 +135,20 @@ describe('a tabletop exercise', () => {
     expect((await holdfast('drill', 'list')).stdout).toMatch(/exam +tabletop +region +passed .* ago +on request/)
   })
 
+  test('shows the command that answers each question in the Temporal UI', async () => {
+    const { fakes, holdfast, audited } = await install({ exam })
+    await stage.play(fakes, async () => {
+      const running = holdfast('drill', 'run', 'exam')
+      const drill = stage.client.workflow.getHandle(await awaitOpenDrill('exam'))
+      for (const number of [1, 2]) {
+        const command = findUpdateCommand(await awaitDetails(drill, `"question":${number}`), 'answer')
+        await runTemporalCommand(stage, command.replace('""', '"we know"'))
+      }
+      expect(await running).toMatchObject({ code: EXIT.ok })
+    })
+    expect(audited).toMatchObject([{ answers: ['ana', 'bo'].map((by) => ({ by, answer: 'we know' })) }])
+  })
+
   test('fails if a question is not answered by its deadline', async () => {
     const { fakes, holdfast } = await install()
     const { code, stdout } = await stage.play(fakes, () =>
@@ -164,6 +179,7 @@ describe('a scheduled drill', () => {
       await fire('spring', new Date('2026-02-27T10:00+09:00'))
       const id = await awaitOpenDrill('spring')
       await awaitStep(id, 'wait')
+      expect(await awaitDetails(stage.client.workflow.getHandle(id), 'would be lost')).toContain('--name postpone')
       const postpone = (until: string) =>
         holdfast('drill', 'postpone', 'spring', '--until', until, '--reason', 'release', '--by', 'bo')
       // The due time is long past, so the drill waits for the whole notice period.

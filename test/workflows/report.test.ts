@@ -121,6 +121,7 @@ test('reports the approval of a failover, a retried step, a skipped step and wha
   expect((await report('latest')).stdout).toMatch(
     /^# Unplanned failover of shop\n.*\*\*Completed with problems\.\*\*.*## Post-mortem/s,
   )
+  expect((await report('latest')).stdout).toMatch(/ana \(not authenticated\).*bo \(not authenticated\) at/s)
   await report('latest', '--output', join(dir, 'report.html'))
   expect(await readFile(join(dir, 'report.html'), 'utf8')).toContain('<h1>Unplanned failover of shop</h1>')
 })

@@ -105,9 +105,13 @@ function runSwitch<T extends 'failover' | 'failback'>(
       child.signal(preemptSignal, { resource: `group/${input.group}`, by: CANCELLATION }).catch(() => undefined)
     let hasEnded = false
     cancelRequested.catch(() => (type === 'failover' && !hasEnded ? CancellationScope.nonCancellable(stop) : undefined))
-    return child.result().finally(() => {
-      hasEnded = true
-    })
+    const request = { title: `Waiting for the ${type}`, text: `It runs as the workflow ${id}.`, updates: [] }
+    const loss = ['While that workflow waits for an approval, its Current Details show the loss and the command.']
+    return run
+      .showWait({ request, loss }, () => child.result())
+      .finally(() => {
+        hasEnded = true
+      })
   }
   return run.step(type, () => CancellationScope.nonCancellable(execute))
 }

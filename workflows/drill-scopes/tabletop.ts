@@ -7,6 +7,7 @@ import { isSamePerson } from '../../src/core/person-names.ts'
 import type { Announce } from '../drill-steps/announce.ts'
 import { handleDrillUpdate } from '../drill-steps/updates.ts'
 import { workflowFailure } from '../lib/failure.ts'
+import { labelWait } from '../lib/run-details.ts'
 import type { Run } from '../lib/run-state.ts'
 
 interface Exercise {
@@ -97,7 +98,11 @@ async function askQuestion(
   )
   // A slow delivery must not shorten the time for the answer.
   deadline = Date.now() + parseDurationMs(within)
-  await condition(() => result.by !== undefined, Math.max(1, deadline - Date.now()))
+  const updates = [{ name: 'answer', input: { actor: to.length === 1 ? to[0] : '', question: number, answer: '' } }]
+  const request = { title: 'Waiting for an answer', text: summary, updates }
+  await run.showWait({ request, loss: ['Nothing. This is an exercise.'] }, () =>
+    condition(() => result.by !== undefined, Math.max(1, deadline - Date.now()), labelWait('an answer')),
+  )
   if (result.by === undefined) run.setStep(step, 'failed', `${people} did not answer within ${within}`)
   else run.setStep(step, 'done', `answered by ${result.by}`)
   return result

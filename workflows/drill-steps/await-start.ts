@@ -3,6 +3,7 @@ import { condition, workflowInfo } from '@temporalio/workflow'
 import type { DrillConfig } from '../../activities/drills/resolve-drill.ts'
 import { formatList, parseDurationMs } from '../../src/core/format.ts'
 import { workflowFailure } from '../lib/failure.ts'
+import { labelWait, NO_REASON } from '../lib/run-details.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { Announce } from './announce.ts'
 import { handleDrillUpdate } from './updates.ts'
@@ -14,6 +15,15 @@ function describeImpact(settings: DrillConfig): string {
   if (settings.scope === 'tabletop') return `Each question must be answered within ${settings.answerWithin}.`
   if (settings.scope !== 'failover') return 'The drill uses scratch instances, and does not change production.'
   return `After an approval, production fails over, stays at the other site for ${settings.stay}, and fails back. Each switch briefly interrupts writes.`
+}
+
+function describeWait(settings: DrillConfig, start: string) {
+  const updates = [
+    { name: 'postpone', input: { reason: NO_REASON, until: '' } },
+    { name: 'abort', input: { reason: NO_REASON } },
+  ]
+  const request = { title: 'Waiting for the start', text: `The drill starts at ${start}.`, updates }
+  return { request, loss: ['No data.', describeImpact(settings)] }
 }
 
 /**
@@ -63,7 +73,10 @@ export async function awaitStart(run: Run, settings: DrillConfig, dueAt: string,
       await run.step('notice', send, { describe: (channels) => `sent to ${formatList(channels)}` })
     } else {
       run.setStep('wait', 'running', `the drill starts at ${formatTime(startAt)}`)
-      await condition(() => postponements.length > 0, Math.max(1, startAt - (isNoticeDue ? noticeMs : 0) - Date.now()))
+      const waitMs = Math.max(1, startAt - (isNoticeDue ? noticeMs : 0) - Date.now())
+      await run.showWait(describeWait(settings, formatTime(startAt)), () =>
+        condition(() => postponements.length > 0, waitMs, labelWait('the start of the drill')),
+      )
       run.setStep('wait', 'done')
     }
   }

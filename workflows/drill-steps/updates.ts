@@ -1,6 +1,7 @@
 /** Registers the updates with which people postpone, cancel and answer a drill. */
 import { defineUpdate, setHandler } from '@temporalio/workflow'
-import { z } from 'zod'
+import type { z } from 'zod'
+import { parseFields } from '../../src/contract/input-fields.ts'
 import { DRILL_UPDATES, type UpdateResponse } from '../../src/contract/updates-and-signals.ts'
 import { workflowFailure } from '../lib/failure.ts'
 import { requireUnexpired } from '../lib/update-expiry.ts'
@@ -20,8 +21,7 @@ export function handleDrillUpdate<Name extends keyof typeof DRILL_UPDATES>(
 ): void {
   const { schema, description } = DRILL_UPDATES[name]
   const validator = (input: UpdateInput<Name>, expiry?: unknown) => {
-    const { error } = schema.safeParse(input)
-    const problem = error ? z.prettifyError(error) : findProblem(input)
+    const { problem = findProblem(input) } = parseFields(schema, input)
     if (problem !== undefined)
       throw workflowFailure('INPUT_INVALID', `Cannot ${name}: ${problem}`, { next: 'holdfast drill list' })
     requireUnexpired(name, expiry)

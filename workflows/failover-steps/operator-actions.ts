@@ -3,9 +3,10 @@
  * fence.
  */
 import { CancellationScope, condition, defineUpdate, setHandler, workflowInfo } from '@temporalio/workflow'
-import { z } from 'zod'
+import type { z } from 'zod'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { FailoverPlan } from '../../src/contract/failover.ts'
+import { parseFields } from '../../src/contract/input-fields.ts'
 import { formatRunAdvice } from '../../src/contract/run-commands.ts'
 import {
   type Attestation,
@@ -22,6 +23,7 @@ import { openDecision } from '../lib/await-decision.ts'
 import { getDrillRules } from '../lib/drill-child.ts'
 import { fillAdvice, workflowFailure } from '../lib/failure.ts'
 import { isRehearsal } from '../lib/run-context.ts'
+import { labelWait } from '../lib/run-details.ts'
 import type { Run } from '../lib/run-state.ts'
 import { requireUnexpired } from '../lib/update-expiry.ts'
 
@@ -32,6 +34,8 @@ interface OperatorState {
   rejectedBy?: string
   abortedBy?: string
   isRollingBack?: boolean
+  /** The loss in the preview of the approved plan. */
+  plannedLoss?: string[]
   approval?: FailoverPlan['approvals'] & {
     hash: string
     requestedBy: string
@@ -42,6 +46,7 @@ interface OperatorState {
   waitingStep?: {
     name: string
     actions: string[]
+    lostIfSkipped?: string
     decision?: StepDecision
     attestation?: Attestation
     completedBy?: string
@@ -64,6 +69,20 @@ interface ApprovalRequest {
 /** The methods with which a workflow waits for operators, for example for an approval or for the end of a pause. */
 export type OperatorControl = ReturnType<typeof createOperatorControl>
 
+/** Says what would be lost by the actions that a waiting run offers. */
+function describeLoss({ waitingStep, plannedLoss }: OperatorState, actions: string[]): string[] {
+  const { name, lostIfSkipped = 'it must be done by hand' } = waitingStep ?? {}
+  const consequences: Record<string, string> = {
+    skipStep: `If ${name} is skipped: ${lostIfSkipped}.`,
+    attestFenced: 'If the old primary still accepts writes after an attestation: all those writes.',
+    continueUnplanned: 'If the switch continues as unplanned: the loss that its new plan shows before the approval.',
+  }
+  const planned = plannedLoss
+    ? ['If the run continues as planned:', ...plannedLoss]
+    : ['If the run continues: nothing more than without this wait.']
+  return [...actions.flatMap((action) => consequences[action] ?? []), ...planned]
+}
+
 /** Creates the functions that suspend a run until an operator acts. */
 function createWaits(run: Run, state: OperatorState) {
   const { view } = run
@@ -82,7 +101,9 @@ function createWaits(run: Run, state: OperatorState) {
     view.awaiting = { subject, reason: fillAdvice(reason, subject), actions }
     run.showOutcome('awaiting-operator')
     const isOver = () => isAnswered() || state.abortedBy !== undefined
-    await (timeoutMs === undefined ? condition(isOver) : condition(isOver, timeoutMs))
+    await run.showWait({ loss: describeLoss(state, actions) }, async () =>
+      timeoutMs === undefined ? condition(isOver) : condition(isOver, timeoutMs, labelWait('an operator')),
+    )
     view.awaiting = undefined
     run.showOutcome('running')
     throwIfAborted()
@@ -91,8 +112,14 @@ function createWaits(run: Run, state: OperatorState) {
    * Waits until operators decide how to continue after a failed step. Each call requires new input, and ignores the
    * decisions and confirmations that operators sent during an earlier call.
    */
-  const waitAtStep = async (name: string, problem: string, actions: string[], isResolved = () => false) => {
-    const step: WaitingStep = { name, actions }
+  const waitAtStep = async (
+    name: string,
+    problem: string,
+    actions: string[],
+    isResolved = () => false,
+    lostIfSkipped?: string,
+  ) => {
+    const step: WaitingStep = { name, actions, lostIfSkipped }
     state.waitingStep = step
     await waitForOperator(
       name,
@@ -149,7 +176,10 @@ export function createOperatorControl(run: Run) {
       const { requestedBy, reason, preview, refresh } = request
       const approvers: string[] = []
       view.plan = { hash, text, approvals: approvers, requiredApprovals: count }
-      if (count === 0) return
+      if (count === 0) {
+        state.plannedLoss = preview.loss
+        return
+      }
       const approval = {
         hash,
         requestedBy,
@@ -178,7 +208,7 @@ export function createOperatorControl(run: Run) {
         decision.expiresAt = getExpiry()
         if (isParked) run.showOutcome('awaiting-operator')
         run.refresh()
-        if (await condition(isDecided, Math.max(1, approval.deadline - Date.now()))) break
+        if (await condition(isDecided, Math.max(1, approval.deadline - Date.now()), labelWait('an approval'))) break
         // A drill must not block backups until an operator notices it.
         if (drill) throw workflowFailure('CONFIRM_EXPIRED', `Nobody approved within ${formatDuration(withinMs / 1000)}`)
         approval.isExpired = true
@@ -196,6 +226,7 @@ export function createOperatorControl(run: Run) {
       throwIfAborted()
       if (state.rejectedBy)
         throw workflowFailure('REJECTED', `Rejected by ${state.rejectedBy}`, { object: state.rejectedBy })
+      state.plannedLoss = decision.preview.loss
     },
 
     /** Waits until an operator takes one of the `choices` for a failed step, or until `isResolved` returns true. */
@@ -204,9 +235,10 @@ export function createOperatorControl(run: Run) {
       problem: string,
       choices: string[],
       isResolved?: () => boolean,
+      lostIfSkipped?: string,
     ): Promise<StepDecision> {
       const actions = [...choices, ...(view.isIrreversible || state.isRollingBack ? [] : ['abort'])]
-      return (await waitAtStep(step, problem, actions, isResolved)).decision ?? 'retry'
+      return (await waitAtStep(step, problem, actions, isResolved, lostIfSkipped)).decision ?? 'retry'
     },
 
     /**
@@ -336,8 +368,8 @@ function handleUpdate<Name extends keyof typeof UPDATES>(
 ) {
   const { schema, description } = UPDATES[action]
   const validator = (input: UpdateInput<Name>, expiry?: unknown) => {
-    const { error } = schema.safeParse(input)
-    if (error) throw workflowFailure('INPUT_INVALID', `${action}: ${z.prettifyError(error)}`)
+    const { problem } = parseFields(schema, input)
+    if (problem) throw workflowFailure('INPUT_INVALID', `${action}: ${problem}`)
     requireUnexpired(action, expiry)
   }
   const handler = (input: UpdateInput<Name>): UpdateResponse => {

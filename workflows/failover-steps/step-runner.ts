@@ -11,6 +11,7 @@ import type { RecoveryObjectives } from '../../src/core/measurement.ts'
 import { getDrillRules } from '../lib/drill-child.ts'
 import { getTargetChanges, isActivityTimeout, rootFailure, toErrorCode, workflowFailure } from '../lib/failure.ts'
 import { isRehearsal } from '../lib/run-context.ts'
+import { labelWait } from '../lib/run-details.ts'
 import type { Run } from '../lib/run-state.ts'
 import type { OperatorControl } from './operator-actions.ts'
 
@@ -76,6 +77,7 @@ interface ParkedStep<T> extends RetryOptions {
   action(): Promise<T>
   describe?(result: T): string
   isSkippable?: boolean
+  lostIfSkipped?: string
   /** True if the run can take over a corrected target. */
   canCorrect?: boolean
   /** True if the step belongs to a rollback, which cannot be cancelled. */
@@ -160,6 +162,7 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
         describeProblem(run, step, error, !needsOperator) + refusal,
         choices,
         () => success !== undefined,
+        step.lostIfSkipped,
       )
       .finally(() => {
         scope.cancel()
@@ -196,7 +199,7 @@ export function createStepRunner(run: Run, operator: OperatorControl | undefined
         retriedStep = undefined
         return result
       } catch (error) {
-        const step = { name, action, describe, isSkippable: lostIfSkipped !== undefined, ...options }
+        const step = { name, action, describe, isSkippable: lostIfSkipped !== undefined, lostIfSkipped, ...options }
         const outcome = (await step.shouldSkip?.(error)) ? 'skip' : await park(step, error)
         if (typeof outcome === 'object') return outcome.result
         if (outcome === 'retry' || lostIfSkipped === undefined) continue
@@ -266,7 +269,7 @@ async function explainFailure(request: Promise<void> | undefined): Promise<strin
 async function retryWithBackoff<T>(run: Run, step: ParkedStep<T>, showProblem: (problem: string) => void) {
   const { name, action, describe } = step
   for (const [index, delayMs] of RETRY_DELAYS_MS.entries()) {
-    await sleep(delayMs)
+    await sleep(delayMs, labelWait('an operator or the next automatic retry'))
     await condition(() => !run.view.paused)
     try {
       const result = await action()

@@ -4,6 +4,7 @@
  */
 import { CancellationScope, startChild, uuid4, workflowInfo } from '@temporalio/workflow'
 import type { AuditRecordInput } from '../../activities/runtime/audit-log.ts'
+import { UNKNOWN_REQUESTER } from '../../src/contract/input-fields.ts'
 import type { WorkflowType } from '../../src/contract/inputs.ts'
 import type { VerificationResult } from '../../src/contract/results.ts'
 import { REPORTED_WORKFLOWS } from '../../src/contract/run-trace.ts'
@@ -13,7 +14,7 @@ import { formatOfflineAdvice } from '../../src/core/shell.ts'
 import { rootFailure, explainMissingWorker, getFailureOutcome } from './failure.ts'
 import { isRehearsal } from './run-context.ts'
 import { type Run, unlessEmpty } from './run-state.ts'
-import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
+import type { RunCompletion, RunRef } from '../../src/contract/updates-and-signals.ts'
 
 /** An unreachable repository is not tried again, because the retries would delay a recovery or the next run. */
 const activities = controlWith({
@@ -38,6 +39,16 @@ interface AuditSubject {
 export const getStartedBy = (): string | undefined => workflowInfo().memo?.['startedBy'] as string | undefined
 
 /**
+ * Returns the run that a Temporal client has started without a user in the memo: this run, or one of its parents.
+ * Returns undefined under a schedule.
+ */
+export function findClientStart(): RunRef | undefined {
+  const { workflowId, firstExecutionRunId: runId, parent, memo, searchAttributes } = workflowInfo()
+  if (parent) return memo?.['clientStart'] as RunRef | undefined
+  return getStartedBy() || searchAttributes['TemporalScheduledById'] ? undefined : { workflowId, runId }
+}
+
+/**
  * Writes one audit record, even if the run was cancelled. Returns the error message if that fails, otherwise undefined.
  */
 export async function writeAuditRecord(
@@ -46,7 +57,8 @@ export async function writeAuditRecord(
   outcome: RunOutcome,
   report: object,
 ): Promise<string | undefined> {
-  const { requestedBy = getStartedBy(), reason, recoveryPoint, details: known, ...identity } = subject
+  const { requestedBy: named = UNKNOWN_REQUESTER, reason, recoveryPoint, details: known, ...identity } = subject
+  const requestedBy = named === UNKNOWN_REQUESTER ? getStartedBy() : named
   // The memo is not part of the input, so a caller of the API cannot set it. It applies only to the name that it
   // accompanies.
   const method = requestedBy === getStartedBy() ? workflowInfo().memo?.['authentication'] : undefined
@@ -57,9 +69,13 @@ export async function writeAuditRecord(
   // The audit log is not encrypted, so it must not contain definitions from the database.
   const details = { recoveryPoint, ...known, ...report, dependentsSql: undefined, ...requester, reason, actions }
   const trace = REPORTED_WORKFLOWS.includes(subject.workflow) ? run.trace : undefined
+  const { workflowId, runId } = workflowInfo()
+  const start = requestedBy ? undefined : findClientStart()
+  const updates = actions?.some(({ updateId }) => updateId) ? { workflowId, runId } : undefined
   const record = {
     ...identity,
     outcome,
+    unnamed: (start || updates) && { start, updates },
     report: { ...details, waitingSeconds: run.waitingSeconds || undefined, trace },
   }
   const at = new Date().toISOString()

@@ -3,8 +3,7 @@
  * while it waits.
  */
 import { HandlerUnfinishedPolicy } from '@temporalio/common'
-import { condition, setHandler, workflowInfo } from '@temporalio/workflow'
-import { z } from 'zod'
+import { condition, currentUpdateInfo, setHandler, workflowInfo } from '@temporalio/workflow'
 import {
   type Confirmation,
   confirmationInput,
@@ -14,8 +13,11 @@ import {
   type Preview,
   refreshPreviewUpdate,
 } from '../../src/contract/decisions.ts'
+import { parseFields } from '../../src/contract/input-fields.ts'
 import { formatDuration } from '../../src/core/format.ts'
+import { formatClientName } from '../../src/core/person-names.ts'
 import { tolerate, workflowFailure } from './failure.ts'
+import { labelWait } from './run-details.ts'
 import type { Run } from './run-state.ts'
 import { requireUnexpired } from './update-expiry.ts'
 
@@ -111,10 +113,10 @@ export async function awaitConfirmation(
     compute,
   )
 
-  const received: Confirmation[] = []
+  const received: (Confirmation & { updateId?: string })[] = []
   const validator = (input: Confirmation, expiry?: unknown) => {
-    const { error } = confirmationInput.safeParse(input)
-    if (error) throw workflowFailure('INPUT_INVALID', `confirm: ${z.prettifyError(error)}`)
+    const { problem } = parseFields(confirmationInput, input)
+    if (problem) throw workflowFailure('INPUT_INVALID', `confirm: ${problem}`)
     if (input.preview > previews.length)
       throw workflowFailure('INPUT_INVALID', `This run has no preview ${input.preview}`)
     // After an outage of the workers, an update is delivered before a timer that fired earlier.
@@ -122,8 +124,9 @@ export async function awaitConfirmation(
     requireUnexpired(confirmUpdate.name, expiry)
   }
   const receive = (confirmation: Confirmation) => {
+    const updateId = confirmation.actor === undefined ? currentUpdateInfo()?.id : undefined
     // A repeated confirmation, such as a double click, has no effect.
-    if (run.view.decision) received.push(confirmation)
+    if (run.view.decision) received.push({ ...confirmation, updateId })
     run.view.decision = undefined
   }
   setHandler(confirmUpdate, receive, { description: 'confirm the preview with this number', validator })
@@ -132,9 +135,11 @@ export async function awaitConfirmation(
   while (true) {
     run.view.decision = decision
     run.showOutcome('awaiting-operator')
-    await condition(() => received.length > 0, Math.max(1, deadline - Date.now())).finally(() => {
-      run.view.decision = undefined
-    })
+    await condition(() => received.length > 0, Math.max(1, deadline - Date.now()), labelWait('a confirmation')).finally(
+      () => {
+        run.view.decision = undefined
+      },
+    )
     const confirmation = received.pop()
     if (!confirmation)
       throw workflowFailure(
@@ -142,11 +147,11 @@ export async function awaitConfirmation(
         `Nobody confirmed this request within ${formatDuration(confirmWithinSeconds)}. Nothing was changed`,
       )
     run.showOutcome('running')
-    const { actor, authentication, preview: number, reason: comment } = confirmation
+    const { actor = formatClientName(), authentication, updateId, preview: number, reason: comment } = confirmation
     const shown = previews[number - 1] as Preview
     const entry = { at: now(), actor, authentication, action: 'confirm', reason: comment ?? `preview ${number}` }
     const refused = findGreaterLoss(shown, await recompute())
-    run.view.log.push({ ...entry, refused })
+    run.view.log.push({ ...entry, updateId, refused })
     if (refused === undefined) {
       run.setStep('confirmation', 'done', `confirmed by ${actor}`)
       return shown

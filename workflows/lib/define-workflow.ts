@@ -3,18 +3,18 @@
  * progress reporting, locking, rollback and an audit record.
  */
 import { type ChildWorkflowOptions, startChild, workflowInfo } from '@temporalio/workflow'
-import { z } from 'zod'
 import { type ParsedInput, type WorkflowInput, WORKFLOWS, type WorkflowType } from '../../src/contract/inputs.ts'
+import { listNextWorkflows } from '../../src/contract/next-workflows.ts'
 import { toRestoreScope } from '../../src/contract/restore-scope.ts'
 import type { RunCompletion } from '../../src/contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import { workflowFailure, getFailureOutcome } from './failure.ts'
 import { getOutage, getTargets, isRehearsal, setRunContext } from './run-context.ts'
 import { type LockOptions, withLocks } from './with-locks.ts'
-import { Run } from './run-state.ts'
-import { withAuditRecord } from './audit.ts'
+import { Run, unlessEmpty } from './run-state.ts'
+import { findClientStart, withAuditRecord } from './audit.ts'
 import { traceChildRun } from './trace-recorder.ts'
-import { findInternalValue } from '../../src/contract/input-fields.ts'
+import { findInternalValue, parseFields } from '../../src/contract/input-fields.ts'
 
 /** The run of this workflow execution. Each execution has its own copy of the module's state. */
 let currentRun: Run | undefined
@@ -62,8 +62,10 @@ export function defineWorkflow<T extends WorkflowType>(
       reason,
       details: { asOf, depth, repository },
     }
-    const result = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
-    return result as Promise<WorkflowResult<T>>
+    const completion = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
+    const result = (await completion) as WorkflowResult<T>
+    const nextWorkflows = unlessEmpty(listNextWorkflows(workflow, result))
+    return nextWorkflows ? { ...result, nextWorkflows } : result
   }
 }
 
@@ -75,8 +77,7 @@ export function defineWorkflow<T extends WorkflowType>(
  */
 export function parseInput<T extends WorkflowType>(type: T, input: unknown): ParsedInput<T> {
   const { schema, example } = WORKFLOWS[type]
-  const { data, error } = schema.safeParse(input ?? {})
-  const problem = error ? z.prettifyError(error) : !workflowInfo().parent && findInternalValue(data)
+  const { data = {}, problem = !workflowInfo().parent && findInternalValue(data) } = parseFields(schema, input ?? {})
   if (!problem) return data as ParsedInput<T>
   const message = `Cannot start ${type}: its input is not valid:\n${problem}\nValid: ${JSON.stringify(example)}`
   throw workflowFailure('INPUT_INVALID', message, { object: type })
@@ -120,6 +121,7 @@ export async function startChildRun<T extends WorkflowType>(
   // A child would not inherit the confinement to the scratch group, and could reach production.
   if (isRehearsal()) throw workflowFailure('CHECK_FAILED', `A rehearsal cannot start the workflow ${type}`)
   const { startedBy, authentication } = workflowInfo().memo ?? {}
+  const clientStart = findClientStart()
   const outage = getOutage()
   const targets = getTargets()
   const child = await startChild<(input: WorkflowInput<T>) => Promise<WorkflowResult<T>>>(type, {
@@ -129,6 +131,7 @@ export async function startChildRun<T extends WorkflowType>(
     memo: {
       ...options.memo,
       ...(startedBy ? { startedBy, authentication } : {}),
+      ...(clientStart && { clientStart }),
       ...(outage && { outage }),
       ...(targets && { targets }),
     },

@@ -11,13 +11,7 @@ import {
   upsertSearchAttributes,
   workflowInfo,
 } from '@temporalio/workflow'
-import {
-  type RunCompletion,
-  type RunView,
-  type StepStatus,
-  type StepView,
-  viewQuery,
-} from '../../src/contract/updates-and-signals.ts'
+import { type RunCompletion, type RunView, type StepStatus, viewQuery } from '../../src/contract/updates-and-signals.ts'
 import type { RunTrace } from '../../src/contract/run-trace.ts'
 import { type RunOutcome, type RunPhase, SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { identifyStep, type Step } from '../../src/contract/steps.ts'
@@ -25,6 +19,7 @@ import { asFailure, type ErrorCode } from '../../src/core/errors.ts'
 import { plural } from '../../src/core/format.ts'
 import { formatWarning, toWarnings, type Warning, type WarningId } from '../../src/core/warnings.ts'
 import { fillAdvice, getTargetChanges, rootFailure, workflowFailure } from './failure.ts'
+import { renderDetails, type WaitDetails } from './run-details.ts'
 import { startTrace, traceProgress, traceStep } from './trace-recorder.ts'
 
 /** Temporal logs a warning for a memo of more than 2 kB. */
@@ -75,6 +70,7 @@ export class Run {
   readonly #unlistedWarnings = new Map<WarningId, number>()
   #waitedMs = 0
   #waitingSince: number | undefined
+  #wait: WaitDetails | undefined
 
   /**
    * Creates the state of a run. Registers the handler of the progress query, and sets `labels` as search attributes.
@@ -180,7 +176,19 @@ export class Run {
     if (this.#waitingSince !== undefined) this.#waitedMs += Date.now() - this.#waitingSince
     this.#waitingSince = this.view.awaiting || this.view.decision ? Date.now() : undefined
     traceProgress(this.trace, this.view)
-    setCurrentDetails(renderDetails(this.view))
+    setCurrentDetails(renderDetails(this.view, this.#wait))
+  }
+
+  /** Shows `details` in the Temporal UI while `wait` waits for a person. */
+  async showWait<T>(details: WaitDetails, wait: () => Promise<T>): Promise<T> {
+    this.#wait = details
+    this.refresh()
+    try {
+      return await wait()
+    } finally {
+      this.#wait = undefined
+      this.refresh()
+    }
   }
 
   /** Runs a wait that an operator may end with a cancellation, after which the run continues. */
@@ -336,34 +344,3 @@ function addRollbackFailures(error: unknown, failures: RollbackFailure[]): Appli
     cause: error instanceof Error ? error : undefined,
   })
 }
-
-const STATUS_SYMBOLS: Record<StepStatus, string> = {
-  waiting: '·',
-  running: '▶',
-  done: '✔',
-  failed: '✘',
-  stopped: '■',
-  skipped: '↷',
-  undone: '↶',
-}
-/** Approximate number of lines that fit in the details pane of the Temporal UI. */
-const PANE_LINES = 6
-
-function renderDetails({ awaiting, phase, paused, blockedBy, decision, plan, steps }: RunView): string {
-  if (decision?.kind === 'confirmation') {
-    const { number, action, loss } = decision.preview
-    return [
-      `**waiting for a confirmation** of preview ${number}, until ${decision.expiresAt}`,
-      `${action}.`,
-      ...loss,
-    ].join('\n\n')
-  }
-  const head = awaiting
-    ? `**waiting for an operator** ${awaiting.subject}: ${awaiting.reason} (${awaiting.actions.join(', ')})`
-    : `**${phase}**${paused ? ' — paused' : ''}${blockedBy ? ` — waiting for ${blockedBy}` : ''}`
-  const lines = plan && phase === 'approval' ? [head, `plan \`${plan.hash}\`: ${plan.text.join('; ')}`] : [head]
-  return [...lines, '', ...steps.slice(lines.length - PANE_LINES).map(renderStep)].join('\n')
-}
-
-const renderStep = ({ status, name, seconds, detail }: StepView): string =>
-  `- ${STATUS_SYMBOLS[status]} ${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? ` — ${detail}` : ''}`

@@ -115,7 +115,8 @@ function runUp({ wiring, options, output }: CommandContext, values: OptionValues
         `Holdfast ${VERSION} is up with ${plural(sources, 'source')} and ${plural(schedules, 'schedule')}. It reloads ${options.config} when you save it.`,
         `Page:      ${info.pageUrl}`,
         `Sign in:   ${link ? `${link.url} (${SIGN_IN_LINK_TERMS})` : 'holdfast sign-in prints a link'}`,
-        `Temporal:  ${address}${info.uiUrl ? ` and ${temporalUiUrl(info.uiUrl, namespace)}` : ''}, ${problem ? 'open to all users of this machine' : 'only for this user and root'}; state in ${info.stateFile}`,
+        `Temporal:  ${address}, ${problem ? 'open to all users of this machine' : 'only for this user and root'}; state in ${info.stateFile}`,
+        info.uiUrl && `Its UI:    ${info.uiUrl}; without internal runs: ${temporalUiUrl(info.uiUrl, namespace)}`,
         problem &&
           (problem.landlockAbi
             ? `Sandbox:   ${describeSandboxProblem(problem)}`

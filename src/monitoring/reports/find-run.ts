@@ -15,6 +15,7 @@ import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
  */
 interface RecordedDetails {
   requestedBy?: string
+  authentication?: string
   reason?: string
   actions?: RunView['log']
   /** The error code, if the run failed. */

@@ -4,6 +4,7 @@
  */
 import type { Config } from '../../config/schema.ts'
 import { capitalize, formatDuration, formatTruncatedList, plural } from '../../core/format.ts'
+import { formatRecordedName } from '../../core/person-names.ts'
 import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
 import { describeChain, listIntegrityProblems, isChainDamaged } from './audit-integrity.ts'
 import { findDatabasesWithoutSource, readSourceCoverage } from './backup-coverage.ts'
@@ -194,12 +195,12 @@ const RESTORE_TARGETS: Record<string, string> = {
 
 function describeRecoveries({ recoveries }: Evidence): ReportSection {
   const rows = recoveries.map(
-    ({ at, workflow: type, subject, drill, scope, target = '', host, requestedBy, result, runId }): RichText[] => [
+    ({ at, workflow: type, subject, drill, scope, target = '', host, result, runId, ...run }): RichText[] => [
       formatMinute(at),
       type === 'drill'
         ? `${capitalize(scope ?? '')} drill of ${subject}${drill ? ` (${drill})` : ''}${host ? `, on ${host}` : ''}`
         : `${runName({ type, subject })}${RESTORE_TARGETS[target] ?? ''}`,
-      requestedBy ?? 'not recorded',
+      run.requestedBy ? formatRecordedName(run.requestedBy, run.authentication) : 'not recorded',
       {
         status: result === 'passed' && type !== 'drill' ? 'completed' : result,
         tone: result === 'passed' ? 'good' : result === 'failed' ? 'bad' : 'neutral',

@@ -23,6 +23,7 @@ const detailsSchema = z
       code: text,
       message: text,
       requestedBy: text,
+      authentication: text,
       kind: text,
       depth: optional(z.enum(VERIFICATION_DEPTHS)),
       location: text,
@@ -176,8 +177,10 @@ export function listRecoveries(runs: readonly PeriodRun[]) {
   const hasListedParent = (id: string) => [...id.matchAll(/\//g)].some(({ index }) => ids.has(id.slice(0, index)))
   return recoveries
     .filter(({ workflowId }) => !hasListedParent(workflowId))
-    .map(({ at, workflow, subject, drill, scope, target, trace, host, requestedBy, verdict, result, runId }) => ({
-      ...{ at: toIsoTime(at), workflow, subject, drill, scope, host, requestedBy, runId },
+    .map(({ at, workflow, subject, drill, scope, target, trace, host, verdict, result, runId, ...run }) => ({
+      ...{ at: toIsoTime(at), workflow, subject, drill, scope, host, runId },
+      requestedBy: run.requestedBy,
+      authentication: run.authentication,
       // A failed restore has its target only in the trace.
       target: workflow === 'restore' ? (target ?? trace?.kind?.replace('restore ', '')) : undefined,
       result: verdict ?? result,

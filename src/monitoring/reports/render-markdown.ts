@@ -3,6 +3,7 @@
  *
  * @see https://github.github.com/gfm/
  */
+import { escapeMarkdown, measureBackticks, toSingleLine } from '../../core/markdown.ts'
 import { listVisibleSections, type ReportBlock, type ReportDocument, type RichText, type TextSpan } from './document.ts'
 
 /** Cells are padded to at most this width, so that one long cell does not widen every row. */
@@ -12,12 +13,12 @@ const MAX_PADDED_WIDTH = 48
 export function renderMarkdown(document: ReportDocument): string {
   const { title, subtitle, summary } = document
   const head = [
-    `# ${escapeText(title)}`,
+    `# ${escapeMarkdown(title)}`,
     renderLine(subtitle),
-    `> **${escapeText(summary.headline)}** ${renderText(summary.text)}`,
+    `> **${escapeMarkdown(summary.headline)}** ${renderText(summary.text)}`,
   ]
   const sections = listVisibleSections(document).flatMap(({ heading, blocks }) => [
-    `## ${escapeText(heading)}`,
+    `## ${escapeMarkdown(heading)}`,
     ...blocks.map(renderBlock),
   ])
   return `${[...head, ...sections].join('\n\n')}\n`
@@ -25,9 +26,9 @@ export function renderMarkdown(document: ReportDocument): string {
 
 function renderBlock(block: ReportBlock): string {
   if ('paragraph' in block) return renderLine(block.paragraph)
-  if ('subheading' in block) return `### ${escapeText(block.subheading)}`
+  if ('subheading' in block) return `### ${escapeMarkdown(block.subheading)}`
   if ('facts' in block)
-    return block.facts.map(([label, value]) => `- **${escapeText(label)}:** ${renderText(value)}`).join('\n')
+    return block.facts.map(([label, value]) => `- **${escapeMarkdown(label)}:** ${renderText(value)}`).join('\n')
   if ('list' in block)
     return block.list.map((item, at) => `${block.isNumbered ? `${at + 1}.` : '-'} ${renderLine(item)}`).join('\n')
   return renderTable(block.columns, block.rows)
@@ -56,20 +57,16 @@ const renderLine = (text: RichText): string =>
 const renderText = (text: RichText): string => [text].flat().map(renderSpan).join('')
 
 function renderSpan(span: TextSpan): string {
-  if (typeof span === 'string') return escapeText(span)
+  if (typeof span === 'string') return escapeMarkdown(span)
   if ('code' in span) return renderCode(toSingleLine(span.code))
-  if ('strong' in span) return `**${escapeText(span.strong)}**`
-  return span.tone === 'bad' || span.tone === 'warn' ? `**${escapeText(span.status)}**` : escapeText(span.status)
+  if ('strong' in span) return `**${escapeMarkdown(span.strong)}**`
+  return span.tone === 'bad' || span.tone === 'warn'
+    ? `**${escapeMarkdown(span.status)}**`
+    : escapeMarkdown(span.status)
 }
 
 function renderCode(code: string): string {
-  const longestRun = Math.max(0, ...(code.match(/`+/g) ?? []).map((run) => run.length))
+  const longestRun = measureBackticks(code)
   const fence = '`'.repeat(longestRun + 1)
   return longestRun > 0 ? `${fence} ${code} ${fence}` : `${fence}${code}${fence}`
 }
-
-const toSingleLine = (text: string): string => text.replace(/\p{Cc}+/gu, ' ')
-
-/** An underscore within a word has no meaning in Markdown, so names such as `max_connections` stay readable. */
-const escapeText = (text: string): string =>
-  toSingleLine(text).replace(/[\\`*[\]<~]|&(?=#?\w+;)|(?<![a-z\d])_|_(?![a-z\d])/gi, '\\$&')

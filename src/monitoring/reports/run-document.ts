@@ -2,6 +2,7 @@
 import type { Config } from '../../config/schema.ts'
 import type { MeasuredRecovery, ObjectiveResult, RecoveryMeasurement } from '../../contract/drills.ts'
 import { isHoldfastCommand } from '../../core/shell.ts'
+import { formatRecordedName } from '../../core/person-names.ts'
 import { capitalize, plural } from '../../core/format.ts'
 import { formatSeconds } from '../../core/measurement.ts'
 import {
@@ -185,6 +186,7 @@ function formatObjective(
 
 function describeRequest({
   requestedBy,
+  authentication,
   schedule,
   reason,
   approvals,
@@ -194,12 +196,13 @@ function describeRequest({
   host,
 }: RunReport): ReportBlock {
   const wasAsked = timeline.some(({ id }) => id === 'approval' || id === 'confirmation')
-  const approvers = approvals.map(({ actor, at, reason, run }): [string, RichText] => [
+  const approvers = approvals.map(({ actor, authentication, at, reason, run }): [string, RichText] => [
     'Approved by',
-    `${actor} at ${formatUtcTime(at)}${run ? `, for: ${run}` : ''}${reason ? ` (${reason})` : ''}`,
+    `${formatRecordedName(actor, authentication)} at ${formatUtcTime(at)}${run ? `, for: ${run}` : ''}${reason ? ` (${reason})` : ''}`,
   ])
+  const requester = requestedBy ? formatRecordedName(requestedBy, authentication) : 'not recorded'
   const facts: [string, RichText | undefined][] = [
-    ['Requested by', schedule ? `the schedule ${schedule}` : (requestedBy ?? 'not recorded')],
+    ['Requested by', schedule ? `the schedule ${schedule}` : requester],
     ['Reason', reason ?? 'none given'],
     ...approvers,
     ['Approved by', approvals.length > 0 ? undefined : wasAsked ? 'nobody' : 'nobody; the run asked for no approval'],

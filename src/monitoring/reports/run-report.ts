@@ -33,10 +33,12 @@ export interface RunReport extends Omit<RunFindings, 'followUps'> {
   endedAt: string
   seconds: number
   requestedBy?: string
+  /** How the requester was identified. `declared` means not authenticated. */
+  authentication?: string
   schedule?: string
   reason?: string
   /** The accepted approvals and confirmations, from this run and its child runs. */
-  approvals: { actor: string; at: string; reason?: string; run?: string }[]
+  approvals: { actor: string; authentication?: string; at: string; reason?: string; run?: string }[]
   plan?: RunTrace['plan']
   failure?: RunTrace['failure'] & { code?: string }
   fixes: Fix[]
@@ -48,7 +50,7 @@ export interface RunReport extends Omit<RunFindings, 'followUps'> {
 /** Builds the report of a run. Performs no I/O. */
 export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport {
   const { runId, workflowId, workflow, repository, writer, number, trace } = run
-  const { requestedBy, reason, code, warnings = [] } = run.report
+  const { requestedBy, authentication, reason, code, warnings = [] } = run.report
   const { startedAt, schedule, plan = run.children[0]?.trace.plan } = trace
   // The report in an early record has no `subject`, but its trace always has one.
   const drill = workflow === 'drill' ? ({ subject: trace.subject, ...run.report } as DrillIdentity) : undefined
@@ -63,10 +65,11 @@ export function buildRunReport(run: RecordedRun, gaps: string[] = []): RunReport
     ...{ runId, workflowId, workflow, subject: drill?.subject ?? trace.subject },
     drill: drill && { name: drill.drill, scope: drill.scope, planHash: drill.planHash, dueAt: drill.dueAt },
     scenario: drill?.scenario ?? findings.recoveries[0]?.measurement.scenario,
-    ...{ startedAt, endedAt: run.at, seconds: secondsUntilEnd(run, startedAt), requestedBy, schedule, reason, plan },
+    ...{ startedAt, endedAt: run.at, seconds: secondsUntilEnd(run, startedAt), schedule, reason, plan },
+    ...{ requestedBy, authentication },
     approvals: timeline
       .filter(({ action, status }) => (action === 'approve' || action === 'confirm') && status !== 'refused')
-      .map(({ actor = '', at, detail, run }) => ({ actor, at, reason: detail, run })),
+      .map(({ actor = '', authentication, at, detail, run }) => ({ actor, authentication, at, reason: detail, run })),
     failure: trace.failure && {
       code,
       ...(code === 'CancelledFailure' ? { reason: 'The run was cancelled' } : trace.failure),

@@ -20,6 +20,8 @@ export interface TimelineEvent {
   detail?: string
   /** The person who took an action. */
   actor?: string
+  /** How the actor was identified. `declared` means not authenticated. */
+  authentication?: string
   /** The name of an action in the API, such as `approve` or `retryStep`. */
   action?: string
 }
@@ -89,7 +91,7 @@ const ACTION_TITLES: Record<string, string> = {
 
 function describeAction(
   run: RecordedRun,
-  { at, actor, action, reason, step, secondPerson, refused }: RunView['log'][number],
+  { at, actor, authentication, action, reason, step, secondPerson, refused }: RunView['log'][number],
 ): TimelineEvent {
   const people = secondPerson ? `${actor} and ${secondPerson}` : actor
   const title = `${ACTION_TITLES[action] ?? capitalize(action)}${step ? ` of “${findStepTitle(run, step)}”` : ''} by ${people}`
@@ -98,6 +100,7 @@ function describeAction(
     type: 'action',
     title,
     actor,
+    authentication,
     action,
     status: refused ? 'refused' : undefined,
     detail: refused ?? reason,

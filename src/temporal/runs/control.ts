@@ -7,7 +7,6 @@ import {
   WorkflowNotFoundError,
   WorkflowUpdateFailedError,
 } from '@temporalio/client'
-import { z } from 'zod'
 import { type Confirmation, confirmUpdate } from '../../contract/decisions.ts'
 import { getTakeoverRunId } from '../../contract/drills.ts'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
@@ -22,7 +21,7 @@ import { listMissingSearchAttributes } from '../search-attributes.ts'
 import { type OnUpdateSent, sendUpdate } from './send-update.ts'
 import { toFailure } from './convert-failure.ts'
 import { describeRun, readStart, requireHoldfastRun } from './describe.ts'
-import { findInternalValue } from '../../contract/input-fields.ts'
+import { findInternalValue, parseFields } from '../../contract/input-fields.ts'
 
 /**
  * Workflow ID prefixes for types that allow one run per failover group. The ID is fixed, so Temporal rejects a
@@ -97,8 +96,7 @@ export async function adviseOnRun(client: Client, workflowId: string): Promise<s
  */
 export function validateWorkflowInput(type: WorkflowType, input: unknown): void {
   const { schema, example } = WORKFLOWS[type]
-  const { data, error } = schema.safeParse(input)
-  const problem = error ? z.prettifyError(error) : findInternalValue(data)
+  const { data = {}, problem = findInternalValue(data) } = parseFields(schema, input)
   if (!problem) return
   throw errors.inputInvalid(problem, {
     object: type,

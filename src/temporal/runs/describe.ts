@@ -10,6 +10,7 @@ import type { RestoreScope } from '../../contract/restore-scope.ts'
 import type { RunPhase } from '../../contract/search-attributes.ts'
 import { type RunView, viewQuery } from '../../contract/updates-and-signals.ts'
 import { formatBytes, formatDuration } from '../../core/format.ts'
+import { formatClientName } from '../../core/person-names.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type Failure, toFailure } from './convert-failure.ts'
@@ -169,7 +170,7 @@ export async function readStart(
     values.find((value): value is string => typeof value === 'string' && value !== '')
   const schedule = firstText(run.searchAttributes['TemporalScheduledById']?.[0])
   const parent = firstText(run.parentExecution?.workflowId)
-  const clientName = !schedule && !parent && started?.identity && `the Temporal client ${started.identity}`
+  const clientName = !schedule && !parent && started?.identity && formatClientName(started.identity)
   const startedBy = firstText(input?.['requestedBy'], run.memo?.['startedBy'], clientName)
   return {
     input,

@@ -1,4 +1,5 @@
 /** The page of the audit log. It reads the repositories only when it is requested, and does not refresh itself. */
+import { formatRecordedName } from '../../core/person-names.ts'
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
@@ -61,9 +62,6 @@ const reportSchema = z
   })
   .catch({ actions: [] })
 
-const formatName = (name: string, authentication = 'declared') =>
-  authentication === 'declared' ? `${name} (not authenticated)` : name
-
 function renderRow({ writer, number, record, problem, needsUpgrade }: AuditEntry): string[] {
   const position = html` <small class="quiet">${writer}, record ${number}</small>`
   if (needsUpgrade)
@@ -101,11 +99,11 @@ function renderRow({ writer, number, record, problem, needsUpgrade }: AuditEntry
   const details = [id ?? database, hold, reason, message, problem && `Warning: ${problem}`].filter(Boolean).join(' · ')
   const time = new Date(at).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'long' })
   const requester = requestedBy
-    ? html`${formatName(requestedBy, authentication)}`
+    ? html`${formatRecordedName(requestedBy, authentication)}`
     : html`<span class="quiet">${isManualRun(record) ? 'not recorded' : 'schedule'}</span>`
   const decisions = actions.map(
     ({ actor, authentication, action, refused }) =>
-      html` <small class="quiet">${action}: ${formatName(actor, authentication)}${refused && ' (refused)'}</small>`,
+      html` <small class="quiet">${action}: ${formatRecordedName(actor, authentication)}${refused && ' (refused)'}</small>`,
   )
   const name = html`<b>${runName({ type, subject, restore: trace?.restore ?? (type === 'restore' ? { target } : undefined) })}</b>`
   return [

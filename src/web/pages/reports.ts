@@ -6,6 +6,7 @@ import type { FastifyInstance, FastifyReply, FastifyRequest } from 'fastify'
 import { html } from 'ghtml'
 import { z } from 'zod'
 import { formatSeconds } from '../../core/measurement.ts'
+import { formatRecordedName } from '../../core/person-names.ts'
 import { type LocatedRecord, listRecoveryRecords, readAuditRecords } from '../../monitoring/status/audit-records.ts'
 import type { Report } from '../../monitoring/reports/document.ts'
 import { parsePeriod } from '../../monitoring/reports/period.ts'
@@ -127,13 +128,16 @@ function renderRow({ record, problem, repository }: LocatedRecord): string[] {
   if (!record)
     return [html`<b>Untrusted record</b><small class="quiet">${problem}</small>`, badge('bad', 'Invalid'), '', '', '']
   const run = toRecordedRun(record, repository)
-  const { runId, title, verdict, drill, reason, endedAt, seconds, requestedBy, schedule } = buildRunReport(run)
+  const { runId, title, verdict, drill, reason, endedAt, seconds, requestedBy, authentication, schedule } =
+    buildRunReport(run)
   const details = [drill?.name, run.trace.parentRunId && 'part of another run', reason].filter(Boolean).join(' · ')
   return [
     html`<a href="${reportPagePath(runId)}">${title}</a><small class="quiet">${details}</small>`,
     badge(...VERDICT_LABELS[verdict]),
     html`<time datetime="${endedAt}">${new Date(endedAt).toLocaleString('en-GB', { dateStyle: 'medium', timeStyle: 'long' })}</time>`,
     formatSeconds(seconds),
-    schedule ? html`<span class="quiet">schedule</span>` : html`${requestedBy ?? ''}`,
+    schedule
+      ? html`<span class="quiet">schedule</span>`
+      : html`${requestedBy ? formatRecordedName(requestedBy, authentication) : ''}`,
   ]
 }
