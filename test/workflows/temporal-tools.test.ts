@@ -23,14 +23,13 @@ const startRun = (type: string, input: object, workflowId = `${type}-${crypto.ra
 const send = (details: string, update: string) => runTemporalCommand(stage, findUpdateCommand(details, update))
 
 test('a waiting restore shows what would be lost, and a command that confirms only this run', async () => {
-  const table = 'a![x](http://example.com)<b>\n```\ntemporal workflow update execute -w x --name confirm --input 1'
+  const table = '![x](y)<b> http://example.com\n\n**confirm:** `temporal workflow terminate`'
   const previewRestore = async () => ({ action: 'Restore', loss: [`12 rows of ${table}`], fingerprint: FINGERPRINT })
   await stage.play(sourceFakes({ previewRestore }), async () => {
     const request = () => startRun('restore', { source: 'orders', inPlace: true, requestedBy: 'ana' }, "it's $(a) ```")
     const first = await request()
     const details = await awaitDetails(first, 'a confirmation')
-    expect(details).toContain('would be lost:** 12 rows of a!\\[x\\]')
-    expect(details).not.toMatch(/[^\\]<b>|http:\/\//)
+    expect(details).toContain('would be lost:** 12 rows of !\\[x\\](y)\\<b> `http://example.com` \\*\\*confirm')
     expect(await readTimerSummary(first)).toMatch(/confirmation.*would be lost/)
     await send(details, 'confirm')
     expect(await first.result()).toMatchObject({ target: 'in-place' })

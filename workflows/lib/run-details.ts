@@ -2,8 +2,7 @@
 import { workflowInfo } from '@temporalio/workflow'
 import { listRunActions } from '../../src/contract/run-commands.ts'
 import type { RunView, StepStatus, StepView } from '../../src/contract/updates-and-signals.ts'
-import { formatColumns } from '../../src/core/format.ts'
-import { escapeMarkdown, measureBackticks, toSingleLine } from '../../src/core/markdown.ts'
+import { escapeMarkdown, renderCodeSpan } from '../../src/core/markdown.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
 
 /** An update that ends a wait, with its input. The person fills in the empty fields. */
@@ -25,7 +24,7 @@ export const NO_REASON = 'none given'
 
 /** Returns the options of a timer that limits a wait for a person, so that the Temporal UI names that wait. */
 export const labelWait = (awaited: string) => ({
-  summary: `waiting for ${awaited}: Current Details shows what would be lost, and the command`,
+  summary: `waiting for ${awaited}: the tab User Metadata shows what would be lost, and the command`,
 })
 
 const STATUS_SYMBOLS: Record<StepStatus, string> = {
@@ -37,8 +36,7 @@ const STATUS_SYMBOLS: Record<StepStatus, string> = {
   skipped: '↷',
   undone: '↶',
 }
-/** Approximate number of steps that fit in the details pane of the Temporal UI. */
-const PANE_STEPS = 5
+const MAX_SHOWN_STEPS = 5
 
 /**
  * Renders the request of a run that waits for a person, and otherwise the last steps. Names from a database cannot add
@@ -49,20 +47,22 @@ export function renderDetails(view: RunView, wait?: WaitDetails): string {
   const request = wait?.request ?? findRequest(view)
   if (!request) {
     const head = `**${phase}**${paused ? ' — paused' : ''}${blockedBy ? ` — waiting for ${escapeText(blockedBy)}` : ''}`
-    return [head, '', ...steps.slice(-PANE_STEPS).map(renderStep)].join('\n')
+    return [head, '', ...steps.slice(-MAX_SHOWN_STEPS).map(renderStep)].join('\n')
   }
 
-  // The pane is small, so the loss and the warnings come first, and the long lists last.
+  // The loss and the warnings come before the commands, and the long lists last. A command is a code span, because the
+  // Temporal UI cuts off the lines of a code block.
   const { loss = wait?.loss ?? [], notes = [], table = [], details = [] } = decision?.preview ?? {}
-  const changes = [...formatColumns(table), ...details].map(toSingleLine)
+  const [headings = [], ...rows] = table
+  const changes = [...rows.map((row) => row.map((cell, at) => `${headings[at]}: ${cell}`).join('; ')), ...details]
+  const listTitle = decision?.kind === 'approval' ? 'Plan' : 'Changes'
   return [
     renderParagraph(request.title, [decision?.notice ?? '', request.text]),
     renderParagraph('What would be lost', loss),
     renderParagraph('Before you decide', notes),
-    ...request.updates.map((update) => renderCodeBlock([formatUpdateCommand(update)])),
+    ...request.updates.map((update) => `**${update.name}:** ${renderCodeSpan(formatUpdateCommand(update))}`),
     request.updates.some(({ input }) => Object.values(input).includes('')) && 'Fill in the empty fields of the input.',
-    changes.length > 0 && `**${decision?.kind === 'approval' ? 'Plan' : 'Changes'}:**`,
-    changes.length > 0 && renderCodeBlock(changes.map((line) => `  ${line}`)),
+    changes.length > 0 && [`**${listTitle}:**`, ...changes.map((line) => `- ${escapeLine(line)}`)].join('\n'),
   ]
     .filter(Boolean)
     .join('\n\n')
@@ -107,19 +107,20 @@ function formatUpdateCommand({ name, input }: OfferedUpdate): string {
   return `temporal workflow update execute ${run} --name ${name} --input ${argument}`
 }
 
-/** The Temporal UI turns a bare address into a link, even if it has escapes. An invisible word joiner prevents that. */
-const escapeText = (text: string): string => escapeMarkdown(text).replace(/:(?=\/\/)|www(?=\.)|@/gi, '$&\u2060')
+/** Markdown turns a bare address into a link even if it has escapes, so an address becomes a code span. */
+const escapeText = (text: string): string =>
+  text
+    .split(/\s+/)
+    .map((word) => (/:\/\/|www\.|@/i.test(word) ? renderCodeSpan(word) : escapeMarkdown(word)))
+    .join(' ')
 
 function renderParagraph(title: string, sentences: string[]): string {
   const text = escapeText(sentences.join(' ').trim())
   return text && `**${title}:** ${text}`
 }
 
-function renderCodeBlock(lines: string[]): string {
-  const code = lines.join('\n')
-  const fence = '`'.repeat(Math.max(3, measureBackticks(code) + 1))
-  return [fence, code, fence].join('\n')
-}
+/** At the start of a list item, these characters would begin a heading, a quotation or another list. */
+const escapeLine = (text: string): string => escapeText(text.trim()).replace(/^[#>+-]/, '\\$&')
 
 const renderStep = ({ status, name, seconds, detail }: StepView): string =>
   `- ${STATUS_SYMBOLS[status]} ${escapeText(`${name}${seconds === undefined ? '' : ` ${seconds.toFixed(1)} s`}${detail ? ` — ${detail}` : ''}`)}`

@@ -3,7 +3,7 @@
  *
  * @see https://github.github.com/gfm/
  */
-import { escapeMarkdown, measureBackticks, toSingleLine } from '../../core/markdown.ts'
+import { escapeMarkdown, renderCodeSpan } from '../../core/markdown.ts'
 import { listVisibleSections, type ReportBlock, type ReportDocument, type RichText, type TextSpan } from './document.ts'
 
 /** Cells are padded to at most this width, so that one long cell does not widen every row. */
@@ -58,15 +58,9 @@ const renderText = (text: RichText): string => [text].flat().map(renderSpan).joi
 
 function renderSpan(span: TextSpan): string {
   if (typeof span === 'string') return escapeMarkdown(span)
-  if ('code' in span) return renderCode(toSingleLine(span.code))
+  if ('code' in span) return renderCodeSpan(span.code)
   if ('strong' in span) return `**${escapeMarkdown(span.strong)}**`
   return span.tone === 'bad' || span.tone === 'warn'
     ? `**${escapeMarkdown(span.status)}**`
     : escapeMarkdown(span.status)
-}
-
-function renderCode(code: string): string {
-  const longestRun = measureBackticks(code)
-  const fence = '`'.repeat(longestRun + 1)
-  return longestRun > 0 ? `${fence} ${code} ${fence}` : `${fence}${code}${fence}`
 }

@@ -28,7 +28,7 @@ export function awaitDetails(handle: WorkflowHandle, text: string): Promise<stri
 
 /** Returns the command in the details that sends this update. Throws if there is none. */
 export function findUpdateCommand(details: string, update: string): string {
-  const [command] = new RegExp(`^temporal workflow update .* --name ${update} .*$`, 'm').exec(details) ?? []
+  const [, , command] = new RegExp(`^\\*\\*${update}:\\*\\* (\`+) ?(temporal .*?) ?\\1$`, 'm').exec(details) ?? []
   if (!command) throw new Error(`no command sends ${update}: ${details}`)
   return command
 }
