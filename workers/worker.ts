@@ -29,6 +29,7 @@ import { limitRetriesOnSilence } from '../activities/runtime/silent-repository.t
 import { createKeptDatabaseActivities } from '../activities/restore/kept-databases.ts'
 import { createKeyActivities } from '../activities/keys/check-and-rotate.ts'
 import { createLockActivities } from '../activities/runtime/lock-client.ts'
+import { createOutageRetryActivities } from '../activities/runtime/outage-retry.ts'
 import { ConcurrencyLimitInterceptor } from '../activities/runtime/concurrency-limit.ts'
 import { createMigrateActivities } from '../activities/restore/migrate.ts'
 import { createNotifyActivities } from '../activities/notify/detect-and-send.ts'
@@ -439,6 +440,7 @@ function createActivities(services: WiredServices, audit: AuditActivities) {
   const control = {
     ...data,
     ...createLockActivities(services),
+    ...createOutageRetryActivities(services),
     ...audit,
     ...createDrillActivities(services),
     ...createFailoverActivities(services),

@@ -13,12 +13,13 @@ import { shrinkWarning } from '../src/core/retention/shrink.ts'
 import { formatWarning } from '../src/core/warnings.ts'
 import { ERRORS } from '../src/core/errors.ts'
 import { fillKnownNames } from '../src/core/shell.ts'
-import { backupWorkers, lookup } from './lib/activity-options.ts'
+import { backupWorkers, findRepositoryWorker, lookup } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
-import { defineWorkflow, runChild, startChildRun } from './lib/define-workflow.ts'
+import { runChild, startChildRun } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
+import { defineRetriedWorkflow, noteOutage, retryWaitingRuns } from './lib/outlast-outage.ts'
 import { isWorkerLost, type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
-import { acceptUnappliedConfig } from './lib/run-context.ts'
+import { acceptUnappliedConfig, isScheduledRun } from './lib/run-context.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { type Run, type StepOptions, unlessEmpty } from './lib/run-state.ts'
 import { listPruned } from './retention.ts'
@@ -48,12 +49,12 @@ const UNAVAILABLE_REPOSITORY_CODES = [
 /**
  * Backs up a source as one recovery point, or as one for each pgBackRest repository. If the source's own repository is
  * unavailable, the backup goes to a replica repository. That fallback, and any failure after a recovery point is
- * published, make the run degraded instead of failed.
+ * published, make the run degraded instead of failed. A scheduled backup tries again after an outage.
  *
  * @throws BUSY if another run holds the source. A scheduled backup waits instead.
  * @throws WINDOW_CLOSED if a scheduled backup does not finish within its backup window.
  */
-export const backup = defineWorkflow('backup', {
+export const backup = defineRetriedWorkflow('backup', {
   kind: ({ kind }) => kind,
   async execute(input, run) {
     const { source, kind } = input
@@ -74,6 +75,8 @@ export const backup = defineWorkflow('backup', {
     )
     const { isRetentionDue, isVerificationDue, isUnapplied, ...point } = first
     const points = [first, ...others]
+    // A backup by hand, also as a member of a set, shows that an outage is over.
+    if (!isScheduledRun() && (!workflowInfo().parent || kind === 'manual')) await retryWaitingRuns(run, source)
     // A restore is waiting for its safety backup, and holds the lock that retention needs.
     const isSafetyBackup = kind === 'pre_restore'
     // The standby reports its own failures, and neither they nor its duration may affect the backup.
@@ -125,12 +128,6 @@ type PublishedPoint = Omit<BackupResult, 'seconds' | 'warnings' | 'storedIn'> & 
   isVerificationDue?: boolean
   isUnapplied?: boolean
 }
-
-/**
- * Returns true if a schedule started this run. Children do not inherit that, so a parent passes it to its backups as
- * `wait`.
- */
-export const isScheduledRun = (): boolean => workflowInfo().searchAttributes['TemporalScheduledById'] !== undefined
 
 /**
  * Returns true if a restore or migration waits for a backup of this kind. Such a backup is stored in only one
@@ -209,7 +206,9 @@ function combineFailures(failures: RepositoryFailure[]): unknown {
   const others = rest.filter(({ reason }) => reason !== first?.reason)
   if (!first || others.length === 0) return failures[0]?.error
   const reasons = [first, ...others].map(({ name, reason }) => `in ${name}: ${reason}`).join('; ')
-  return workflowFailure(toErrorCode(first.code), `The backup failed ${reasons}`, first)
+  // One repository that returns is enough for a backup.
+  const details = { ...first.details, isOutage: [first, ...others].some(({ isOutage }) => isOutage) }
+  return workflowFailure(toErrorCode(first.code), `The backup failed ${reasons}`, { ...first, details })
 }
 
 const formatLocation = (repository: string | undefined): string => (repository ? ` in ${repository}` : '')
@@ -364,7 +363,7 @@ async function verify(
 
 /**
  * Replicates a source to each of the given repositories after a backup. A failure becomes a warning, and the next
- * replication catches up.
+ * replication catches up. After an outage, a scheduled backup starts that replication itself.
  */
 async function replicate(run: Run, { source, id }: PublishedPoint, repositories: string[] = []) {
   const replicas: string[] = []
@@ -372,14 +371,20 @@ async function replicate(run: Run, { source, id }: PublishedPoint, repositories:
   for (const to of repositories) {
     run.phase('replicas')
     const step = ['replicate', to] as const
-    const report = await run
-      .step(step, () => runChild('replicate', `replicas/${to}`, { source, to }))
-      .catch(
-        tolerate(({ code, message }) => {
-          if (code === 'BUSY') run.setStep(step, 'skipped', `another run is already replicating: ${message}`)
-          else run.warn('not-replicated', `replication to ${to}: ${message}`)
-        }),
-      )
+    const replicateNow = () => run.step(step, () => runChild('replicate', `replicas/${to}`, { source, to }))
+    const replicateIfReachable = async () => {
+      const { worker } = await findRepositoryWorker(source, 'replicate')
+      await worker.planReplication({ source, to, retrieve: false }, to)
+      await replicateNow()
+    }
+    const report = await replicateNow().catch(
+      tolerate((failure) => {
+        const { code, message } = failure
+        noteOutage({ failure, probe: replicateIfReachable, isRepairedByProbe: true })
+        if (code === 'BUSY') run.setStep(step, 'skipped', `another run is already replicating: ${message}`)
+        else run.warn('not-replicated', `replication to ${to}: ${message}`)
+      }),
+    )
     if (!report) continue
     if (report.replicas.some(({ replicated }) => replicated.includes(id))) replicas.push(to)
     pruned.push(...report.replicas.flatMap((replica) => replica.pruned ?? []))

@@ -11,7 +11,7 @@ import {
   sumCheckCounts,
   UNREPAIRED_DAMAGE_GUIDE,
 } from '../src/contract/repository-check.ts'
-import { isScheduledRun } from './backup.ts'
+import { isScheduledRun } from './lib/run-context.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, workflowFailure } from './lib/failure.ts'

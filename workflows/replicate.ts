@@ -4,8 +4,9 @@ import type { ReplicationActivities } from '../activities/replicas/replicate.ts'
 import type { ReplicationSummary } from '../src/contract/results.ts'
 import { control, type DataWorker, findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
-import { defineWorkflow, runChild } from './lib/define-workflow.ts'
-import { rootFailure, tolerate } from './lib/failure.ts'
+import { runChild } from './lib/define-workflow.ts'
+import { type RootFailure, rootFailure, tolerate } from './lib/failure.ts'
+import { defineRetriedWorkflow, noteOutage } from './lib/outlast-outage.ts'
 import { withLocks } from './lib/with-locks.ts'
 import { type ArchivedPoint, retrievePoints } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
@@ -31,9 +32,10 @@ interface ReplicationJob {
 /**
  * Copies the selected recovery points to each replica repository that lacks them. Then verifies the new replicas and
  * applies each repository's retention rules. Backups that went to a replica repository during an outage are copied to
- * the source's own repository. The outcome is degraded if only some repositories or recovery points fail.
+ * the source's own repository. The outcome is degraded if only some repositories or recovery points fail. A
+ * scheduled replication tries again after an outage.
  */
-export const replicate = defineWorkflow('replicate', {
+export const replicate = defineRetriedWorkflow('replicate', {
   kind: 'replicate',
   async execute({ source, to, retrieve }, run) {
     const { targets } = await control.listReplicaTargets({ source, to })
@@ -42,7 +44,9 @@ export const replicate = defineWorkflow('replicate', {
     const failures: unknown[] = []
     const recordFailure = ({ to }: ReplicaTarget, error: unknown): ArchivedPoint[] => {
       if (isCancellation(error)) throw error
-      const { message } = rootFailure(error)
+      const failure = rootFailure(error)
+      const { message } = failure
+      noteOutage({ failure })
       run.setStep(['named', to], 'failed', message)
       warnAboutReplica(run, to, message)
       failures.push(error)
@@ -101,7 +105,7 @@ async function replicateTo(
 ): Promise<ArchivedPoint[]> {
   const { to } = target
   const warn = (...messages: (string | undefined)[]) => warnAboutReplica(run, to, ...messages)
-  const warnOnFailure = (prefix: string) => tolerate(({ message }) => warn(`${prefix}: ${message}`))
+  const warnOnFailure = (prefix: string) => tolerateAndRetry(({ message }) => warn(`${prefix}: ${message}`))
   run.phase('replicas')
   run.setStep(['named', to], 'running')
   const {
@@ -167,7 +171,7 @@ async function replicateTo(
   for (const id of [...copied, ...unverified]) {
     const input = { source, recoveryPoint: id, depth: target.verify, isReadBack: true, repository: to }
     const verification = await runChild('verifyRestore', `${to}/${id}`, input).catch(
-      tolerate(({ code, message }) =>
+      tolerateAndRetry(({ code, message }) =>
         warn(`the replica of ${id} ${DAMAGE_CODES.includes(code) ? 'is damaged' : 'was not verified'}: ${message}`),
       ),
     )
@@ -185,7 +189,7 @@ async function replicateTo(
   else {
     // Retention is skipped if the recovery points are locked, for example by a restore.
     const reports = await runChild('retention', `${to}/retention`, { source, repository: to }).catch(
-      tolerate(({ code, message }) => warn(code === 'BUSY' ? undefined : `retention: ${message}`)),
+      tolerateAndRetry(({ code, message }) => warn(code === 'BUSY' ? undefined : `retention: ${message}`)),
     )
     if (reports) summary.pruned = unlessEmpty([...(summary.pruned ?? []), ...listPruned(reports)])
     await worker.removeIncompleteReplicas({ source, to }, to)
@@ -194,6 +198,13 @@ async function replicateTo(
   run.setStep(['named', to], 'done', `${summary.replicated.length} replicated, ${summary.verified} verified`)
   return toRetrieve.map((point) => ({ source, ...point }))
 }
+
+/** Like `tolerate`, but a scheduled replication also tries again if the failure is an outage. */
+const tolerateAndRetry = (handle: (failure: RootFailure) => void) =>
+  tolerate((failure) => {
+    noteOutage({ failure })
+    handle(failure)
+  })
 
 function warnAboutReplica(run: Run, to: string, ...messages: (string | undefined)[]): void {
   run.addWarnings(attributeWarnings(to, toWarnings('not-replicated', ...messages)))

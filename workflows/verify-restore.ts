@@ -8,21 +8,21 @@ import { ERRORS, type ErrorCode } from '../src/core/errors.ts'
 import { formatReplayAdvice, formatWalReplay } from '../src/core/wal/wal-replay.ts'
 import { findRepositoryWorker } from './lib/activity-options.ts'
 import { describeMissingRecord, getStartedBy } from './lib/audit.ts'
-import { defineWorkflow } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
-import { requireNamedPoint, resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
+import { defineRetriedWorkflow, noteOutage } from './lib/outlast-outage.ts'
+import { probeRepository, requireNamedPoint, resolvePoint, withReplicaFallback } from './lib/retry-on-replica.ts'
 import { requireReadable, withLocksAndRetrieval } from './lib/await-retrieval.ts'
 import { type Run, unlessEmpty } from './lib/run-state.ts'
 
 /**
  * Verifies a recovery point and records the result. At the depths `restore` and `full`, the recovery point is restored
  * to an isolated scratch instance. That instance is removed afterwards unless `keep` is set. For a base backup, the
- * archived WAL is then replayed as well.
+ * archived WAL is then replayed as well. A scheduled verification tries again after an outage.
  *
  * @throws VERIFY_FAILED if a check or the replay fails. After any failure of the replay, the error has the detail
  *   `isPointVerified`.
  */
-export const verifyRestore = defineWorkflow('verifyRestore', {
+export const verifyRestore = defineRetriedWorkflow('verifyRestore', {
   kind: ({ depth }) => depth,
   async execute(input, run) {
     const { source } = input
@@ -40,6 +40,9 @@ export const verifyRestore = defineWorkflow('verifyRestore', {
       (recoveryPoint = input.recoveryPoint) => verifyPoint(run, { ...input, recoveryPoint }),
     )
     if (!result.ok) throw verificationError(source, result)
+    // The intended repository still lacks a verification if a replica was read, or if the result was not stored.
+    if (run.warnings.some(({ id }) => id === 'replica-used' || id === 'not-recorded'))
+      noteOutage({ probe: () => probeRepository(source, input.repository) })
     return result
   },
 })
@@ -93,8 +96,8 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
   const { replay, notes, notRecorded } = await run
     .step('replayWal', () => worker.replayWal({ source, id, repository, isNewBackup }, id))
     .catch(
-      tolerate(({ code, reason, next }) => {
-        throw replayError(toErrorCode(code), result, `its WAL could not be tested: ${reason}`, next)
+      tolerate(({ code, reason, next, isOutage }) => {
+        throw replayError(toErrorCode(code), result, `its WAL could not be tested: ${reason}`, next, isOutage)
       }),
     )
   run.warn('not-recorded', notRecorded && `no record of the replay of the WAL was written: ${notRecorded}`)
@@ -113,11 +116,17 @@ async function verifyPoint(run: Run, input: ParsedInput<'verifyRestore'>): Promi
 }
 
 /** Builds the error for a failed replay after a verification that has passed. */
-function replayError(code: ErrorCode, { source, id, instance }: VerificationResult, problem: string, next?: string) {
+function replayError(
+  code: ErrorCode,
+  { source, id, instance }: VerificationResult,
+  problem: string,
+  next?: string,
+  isOutage = false,
+) {
   const kept = instance ? `. The restored instance still runs: holdfast instance discard ${source} ${instance}` : ''
   return workflowFailure(code, `The base backup ${source} ${id} is verified, but ${problem}`, {
     object: id,
-    details: { isPointVerified: true },
+    details: { isPointVerified: true, ...(isOutage && { isOutage }) },
     next: `${next ?? ERRORS[code].next}${kept}`,
   })
 }

@@ -38,13 +38,18 @@ interface ServerProbe extends NodeConfig {
   timeline?: number
   /** The connection error, if the server did not respond. */
   error?: string
+  /** True if the server has refused the login or the certificate. */
+  isRefused?: boolean
 }
 
 const NODE_TIMEOUT_MS = 5_000
 /** Patroni's default `ttl` of 30 seconds, one `loop_wait`, and time for the promotion. */
 const ELECTION_TIMEOUT_MS = 75_000
 
-const toFailedProbe = (error: unknown) => ({ error: messageOf(error) || 'no answer' })
+const toFailedProbe = (error: unknown) => ({
+  error: messageOf(error) || 'no answer',
+  isRefused: error instanceof HoldfastError && !error.retryable,
+})
 
 function probeGroup(group: FailoverGroupConfig): Promise<ServerProbe>[] {
   return listGroupServers(group).map(async (server) => {
@@ -86,6 +91,7 @@ function requireOnePrimary(probes: ServerProbe[], groupName = '<group>'): Server
     })
   const lacksLeader = (site?: string) => !probes.some((other) => other.site === site && other.role === 'standby')
   const isElecting = probes.some(({ site, role }) => role === 'replica' && lacksLeader(site))
+  const isOutage = !probes.some(({ isRefused }) => isRefused)
   throw errors.sourceUnreachable(`no ${isGroup ? 'site' : 'node'} accepts writes: ${summary}`, {
     next:
       isGroup && !isElecting
@@ -93,7 +99,7 @@ function requireOnePrimary(probes: ServerProbe[], groupName = '<group>'): Server
         : 'see why the cluster has no leader: patronictl list',
     retryable: isElecting,
     // With this delay, the attempts of a dump outlast an election.
-    details: isElecting ? { retryDelayMs: ELECTION_TIMEOUT_MS / 3 } : {},
+    details: { ...(isElecting && { retryDelayMs: ELECTION_TIMEOUT_MS / 3 }), isOutage },
   })
 }
 
@@ -156,7 +162,8 @@ export async function awaitLiveHost(config: Config, name: string): Promise<strin
   const retryIfElecting = (error: unknown) => {
     if (!(error instanceof HoldfastError && error.retryable)) throw error
     if (Date.now() < deadline) return undefined
-    throw errors.sourceUnreachable(error.message, { next: error.next, retryable: false })
+    const { isOutage } = error.details
+    throw errors.sourceUnreachable(error.message, { next: error.next, retryable: false, details: { isOutage } })
   }
   const resolve = () => resolveLiveHost(config, name).then((host) => ({ host }), retryIfElecting)
   return (

@@ -1,4 +1,5 @@
 /** Formats the state of sources, replicas and repositories for the terminal. */
+import { formatNextAttempt } from '../monitoring/status/failed-runs.ts'
 import { getWindowStart } from '../core/wal/pitr-plan.ts'
 import {
   formatColumns,
@@ -70,6 +71,7 @@ export const formatGroupAlarms = ({ reasons }: Overview): string[] => reasons.fi
 
 const formatReason = (reason: HealthReason): string[] => [
   `${reason.health.toUpperCase()} ${formatReasonTitle(reason)}${reason.detail === undefined ? '' : `: ${reason.detail}`}`,
+  ...(reason.nextAttemptAt ? [`  ${formatNextAttempt(reason)}`] : []),
   `  next: ${reason.command}`,
 ]
 

@@ -267,6 +267,8 @@ export const ACTIVITY_EFFECTS = {
   adviseOnRun: 'reads',
   isRunOpen: 'reads',
   detectIncidents: 'reads',
+  findRetryDeadline: 'reads',
+  wakeWaitingRuns: 'changes-own-work',
   acquireLock: 'changes-own-work',
   writeAuditRecord: 'adds-records',
   sendMessage: 'adds-records',

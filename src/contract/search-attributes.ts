@@ -22,7 +22,7 @@ export type RunOutcome = 'success' | 'degraded' | 'failed' | 'aborted' | 'skippe
  * failover from it.
  */
 export type RunPhase =
-  | ('starting' | 'window' | 'waiting for the archive' | 'confirmation' | 'ended')
+  | ('starting' | 'window' | 'waiting for the archive' | 'waiting for the next attempt' | 'confirmation' | 'ended')
   | ('barrier' | 'backup' | 'record' | 'verification' | 'replicas' | 'retention' | 'scan' | 'import' | 'migration')
   | ('check' | 'verify' | 'safety backup' | 'restore' | 'commit' | 'applications' | 'standby' | 'recover' | 'copy back')
   | ('notice' | 'failover' | 'stay' | 'failback' | 'questions')

@@ -19,6 +19,7 @@ const STEP_TITLES = {
   // Backups
   window: 'Wait for a backup window',
   awaitConfig: 'Wait for a worker with the applied configuration',
+  awaitRetry: 'Wait for the end of the outage',
   backup: 'Backup',
   preflight: 'Check the source',
   snapshot: 'Take a snapshot',

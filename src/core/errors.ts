@@ -363,6 +363,10 @@ export interface FailureParts {
   isWalGone?: boolean
   /** True if a more privileged login would avoid this failure. */
   needsLogin?: boolean
+  /** True if a server or repository cannot be reached, although the error is not retryable or has another code. */
+  isOutage?: boolean
+  /** True if a repository accepts connections, or drops them, without any answer. */
+  isSilent?: boolean
   /** The run that holds a lock which was refused. */
   holder?: string
   /** True if a verification has failed only in its replay of the WAL. */

@@ -30,6 +30,7 @@ import { readOwnership } from './notices.ts'
 import { clockChangeSpec, describeMovedRun } from './daylight-saving.ts'
 import { getTraits } from '../drivers/registry.ts'
 import { ignoreMissingWorkflow } from './group-watch.ts'
+import { endRetryPauses } from './runs/waiting-runs.ts'
 import { reconcileWalStreams } from './wal-streams.ts'
 
 /** A Temporal schedule that the configuration requires. */
@@ -342,6 +343,8 @@ export async function reconcileSchedules(
       await updateSchedule(client, id, definition)
   }
   if (!dryRun) for (const id of changes.delete) await remove(id)
+  // A run that waits for the end of an outage ends when it finds its schedule deleted.
+  if (!dryRun && obsolete.length > 0) await endRetryPauses(client, (id) => obsolete.includes(id))
   for (const [id, change] of await reconcileWalStreams(client, config, { dryRun })) changes[change].push(id)
   return changes
 }

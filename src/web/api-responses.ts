@@ -18,12 +18,14 @@ const runFields = {
   startedAt: isoTime,
   endedAt: isoTime.optional(),
 }
+const nextAttemptAt = isoTime.optional().describe('when a scheduled run tries again after an outage')
 const runListing = z.object({
   ...runFields,
   subject: text.optional().describe('the source or failover group'),
   isInPlace: z.boolean().optional().describe('true for a restore that replaces the live data'),
   phase: text.optional(),
   outcome: text.describe('such as running, waiting, success, degraded, failed or cancelled'),
+  nextAttemptAt,
 })
 
 const verdictFields = {
@@ -37,6 +39,7 @@ const verdictFields = {
         detail: text.optional(),
         command: text,
         run: text.optional(),
+        nextAttemptAt,
       }),
     )
     .describe('the problems, worst first, each with a command that fixes or explains it'),

@@ -22,7 +22,7 @@ import { describeRun, describeRunNow, type RunListing } from '../temporal/runs/d
 import { cancelRun, confirmRun } from '../temporal/runs/control.ts'
 import { openPoint } from '../monitoring/status/list-points.ts'
 import { addFreedBytes } from '../monitoring/status/storage-costs.ts'
-import { listRuns, VISIBLE_RUNS_QUERY } from '../monitoring/status/read-temporal.ts'
+import { listRuns, typesQuery, VISIBLE_RUNS_QUERY } from '../monitoring/status/read-temporal.ts'
 import { runApiPath, toKebabCase } from '../contract/urls.ts'
 import { toHttpProblem } from './errors.ts'
 import { startEventStream } from './live-updates.ts'
@@ -281,7 +281,7 @@ function findRuns(
   { source, group, type, before, limit }: z.output<typeof runFilterSchema>,
 ): Promise<RunListing[]> {
   const conditions = [
-    type === undefined ? VISIBLE_RUNS_QUERY : `WorkflowType = '${type}'`,
+    type === undefined ? VISIBLE_RUNS_QUERY : typesQuery([type]),
     source !== undefined && `${SEARCH_ATTRIBUTES.source.name} = '${source}'`,
     group !== undefined && `${SEARCH_ATTRIBUTES.group.name} = '${group}'`,
     before !== undefined && `StartTime < '${new Date(before).toISOString()}'`,

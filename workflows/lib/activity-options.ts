@@ -30,6 +30,7 @@ import type { RestoreActivities } from '../../activities/restore/restore.ts'
 import type { RetentionActivities } from '../../activities/retention/prune-and-hold-points.ts'
 import type { AuditActivities } from '../../activities/runtime/audit-log.ts'
 import type { LockActivities } from '../../activities/runtime/lock-client.ts'
+import type { OutageRetryActivities } from '../../activities/runtime/outage-retry.ts'
 import type { NotifyActivities } from '../../activities/notify/detect-and-send.ts'
 import type { VerifyActivities } from '../../activities/verify/verify.ts'
 import {
@@ -73,7 +74,8 @@ type ControlActivities = DataActivities &
   DrillActivities &
   FailoverActivities &
   LockActivities &
-  NotifyActivities
+  NotifyActivities &
+  OutageRetryActivities
 
 /**
  * A set of activities as a workflow calls them. Each method takes the input of the activity, and optionally a summary

@@ -11,7 +11,7 @@ import { REPORTED_WORKFLOWS } from '../../src/contract/run-trace.ts'
 import type { RunOutcome } from '../../src/contract/search-attributes.ts'
 import { CONTROL_RETRY, controlWith } from './activity-options.ts'
 import { formatOfflineAdvice } from '../../src/core/shell.ts'
-import { rootFailure, explainMissingWorker, getFailureOutcome } from './failure.ts'
+import { rootFailure, explainMissingWorker, getFailureOutcome, isContinuedOutage } from './failure.ts'
 import { isRehearsal } from './run-context.ts'
 import { type Run, unlessEmpty } from './run-state.ts'
 import type { RunCompletion, RunRef } from '../../src/contract/updates-and-signals.ts'
@@ -122,7 +122,9 @@ export async function withAuditRecord(
     const { code, message, reason, next } = rootFailure(error)
     run.trace.failure = { reason, next }
     const outcome = getFailureOutcome(error)
-    await writeAuditRecord(run, subject, outcome, { code, message, phase: run.view.phase, steps: run.view.steps })
+    // The first attempt has recorded the outage. Further records would pile up while no repository accepts them.
+    if (!isContinuedOutage(error))
+      await writeAuditRecord(run, subject, outcome, { code, message, phase: run.view.phase, steps: run.view.steps })
     run.showOutcome(outcome)
     throw error
   })

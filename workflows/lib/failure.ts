@@ -10,6 +10,7 @@ import {
   TimeoutFailure,
 } from '@temporalio/common'
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
+import { ATTEMPT_MEMO_KEY } from '../../src/contract/outage-retry.ts'
 import type { TargetChange } from '../../src/contract/run-targets.ts'
 import {
   asFailure,
@@ -21,6 +22,7 @@ import {
 } from '../../src/core/errors.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
 import { describeTimeout, formatWorkerAdvice } from '../../src/core/timeouts.ts'
+import { isScheduledRun } from './run-context.ts'
 
 /**
  * Creates a non-retryable failure. Workflows must throw such a failure, because Temporal retries the workflow task
@@ -45,7 +47,7 @@ export function workflowFailure(
 }
 
 /** The innermost cause of a failure. */
-interface RootFailure {
+export interface RootFailure {
   code: string
   /** The error message followed by the advice for the operator, as shown in the Temporal UI. */
   message: string
@@ -55,7 +57,12 @@ interface RootFailure {
   details: Omit<FailureParts, 'reason' | 'next'>
   /** The host whose worker did not start the activity. */
   host?: string
+  /** True if a server, its worker or a repository cannot be reached. False if it answers and refuses, as for a wrong password. */
+  isOutage: boolean
 }
+
+/** These codes also cover a refused login or certificate, but such an error is not retryable. */
+const UNREACHABLE_CODES = ['SOURCE_UNREACHABLE', 'STORE_UNREACHABLE']
 
 /** Temporal's failure of an activity does not name its task queue. */
 const hostsOfFailures = new WeakMap<object, string>()
@@ -79,7 +86,10 @@ export function rootFailure(error: unknown): RootFailure {
   }
   if (cause instanceof ApplicationFailure) {
     const { reason, next, ...details } = readFailureParts(cause)
-    return { code: cause.type ?? 'FAILED', message: cause.message, reason, next, details }
+    const code = cause.type ?? 'FAILED'
+    const isUnreachable = UNREACHABLE_CODES.includes(code) && (!cause.nonRetryable || details.isSilent === true)
+    const isOutage = details.isOutage ?? (isUnreachable || code === 'WORKER_UNREACHABLE')
+    return { code, message: cause.message, reason, next, details, isOutage }
   }
   const describe = (code: string, message: string, next?: string) => ({
     code,
@@ -87,6 +97,7 @@ export function rootFailure(error: unknown): RootFailure {
     reason: message,
     next,
     details: {},
+    isOutage: code === 'WORKER_UNREACHABLE',
   })
   if (cause instanceof TimeoutFailure) {
     const { code, reason, next } = describeTimeout(cause.timeoutType, step, host)
@@ -152,6 +163,12 @@ export function explainMissingWorker(
   return workflowFailure(code, `${subject}: ${reason}`, { object: host ?? subject, next })
 }
 
+/** Returns true if this run is a further attempt of a scheduled run, and `error` shows that the outage still lasts. */
+export const isContinuedOutage = (error: unknown): boolean =>
+  workflowInfo().continuedFromExecutionRunId !== undefined &&
+  workflowInfo().memo?.[ATTEMPT_MEMO_KEY] !== undefined &&
+  rootFailure(error).isOutage
+
 /** Error codes that end a run as aborted instead of failed: an operator stopped the run or did not confirm it. */
 const ABORT_CODES = ['ABORTED', 'CONFIRM_MISMATCH', 'CONFIRM_EXPIRED']
 
@@ -164,9 +181,9 @@ const POSTPONABLE_WORKFLOWS = ['retention', 'replicate']
 export function getFailureOutcome(error: unknown): 'aborted' | 'skipped' | 'failed' {
   const { code, details } = rootFailure(error)
   if (isCancellation(error) || ABORT_CODES.includes(code)) return 'aborted'
-  const { workflowType, parent, searchAttributes } = workflowInfo()
+  const { workflowType, parent } = workflowInfo()
   // A backup that was refused its lock has not tried the source. Its caller gets the error, and the status stays as it is.
   if (code === 'BUSY' && workflowType === 'backup' && details.holder !== undefined) return 'skipped'
-  const isAutomatic = parent !== undefined || searchAttributes['TemporalScheduledById'] !== undefined
+  const isAutomatic = parent !== undefined || isScheduledRun()
   return code === 'BUSY' && isAutomatic && POSTPONABLE_WORKFLOWS.includes(workflowType) ? 'skipped' : 'failed'
 }

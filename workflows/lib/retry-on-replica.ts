@@ -38,6 +38,16 @@ export async function requireNamedPoint({ source, recoveryPoint, repository }: P
   })
 }
 
+/** Reads the catalog of one repository of a source, by default its own. Throws if that fails, and uses no replica. */
+export async function probeRepository(source: string, repository?: string): Promise<void> {
+  const resolved = await control.resolveSource({ source, repositoryOnly: true })
+  await resolvePoint(resolved, {
+    source,
+    recoveryPoint: 'latest',
+    repository: repository ?? resolved.repositories?.[0],
+  })
+}
+
 interface RepositoryFault {
   problem: string
   /** True if the recovery point could not be read because it is in an archive storage class, such as Glacier. */

@@ -22,6 +22,15 @@ export function setRunContext<Field extends keyof ContextMemo>(field: Field, val
 /** Returns the outage that this run simulates, if any. */
 export const getOutage = (): SiteOutage | undefined => readMemo().outage
 
+/** Returns the ID of the schedule that started this run, if any. */
+export const getScheduleId = () => workflowInfo().searchAttributes['TemporalScheduledById']?.[0] as string | undefined
+
+/**
+ * Returns true if a schedule started this run. Children do not inherit that, so a parent passes it to its backups as
+ * `wait`.
+ */
+export const isScheduledRun = (): boolean => getScheduleId() !== undefined
+
 /** Returns true if this run acts on the scratch group of a rehearsal. */
 export const isRehearsal = (): boolean => workflowInfo().workflowType === 'rehearseSwitch'
 

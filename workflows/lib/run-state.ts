@@ -333,9 +333,9 @@ export const unlessEmpty = <T>(list: T[]): T[] | undefined => (list.length > 0 ?
 type RollbackFailure = Pick<RollbackAction, 'failureCode'> & { name: string; message: string; next?: string }
 
 function addRollbackFailures(error: unknown, failures: RollbackFailure[]): ApplicationFailure {
-  const { code, reason, next, details } = rootFailure(error)
+  const { code, reason, next, details, isOutage } = rootFailure(error)
   const decisive = failures.find(({ failureCode }) => failureCode)
-  const parts = { ...details, isRollbackFailed: true }
+  const parts = { ...details, ...(isOutage && { isOutage }), isRollbackFailed: true }
   const list = failures.map(({ name, message }) => `${name}: ${message}`).join('; ')
   return ApplicationFailure.create({
     type: decisive?.failureCode ?? code,

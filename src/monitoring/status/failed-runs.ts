@@ -2,6 +2,7 @@
  * Decides which failed backups and other runs are still reported, and which later run clears a failure. Performs no
  * I/O.
  */
+import { formatLocalTime } from '../../core/format.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { FailedWalReplay } from '../../core/wal/wal-replay.ts'
 import type { DrillStatus } from './drills.ts'
@@ -47,6 +48,16 @@ export const findLastCheckOrRunEnd = (runs: readonly RunListing[], type: string,
   runs
     .filter((run) => run.type === 'checkRepository' || (run.type === type && run.subject === source))
     .reduce((last, { endedAt = '' }) => (endedAt > last ? endedAt : last), '')
+
+/** Returns the time at which the run with this workflow ID tries again, if it waits for the end of an outage. */
+export function findNextAttempt(runs: readonly RunListing[], run?: string): { nextAttemptAt: string } | undefined {
+  const nextAttemptAt = run && runs.find(({ workflowId }) => workflowId === run)?.nextAttemptAt
+  return nextAttemptAt ? { nextAttemptAt } : undefined
+}
+
+/** Returns a sentence that says when a failed run tries again, or undefined if it does not. */
+export const formatNextAttempt = ({ nextAttemptAt }: { nextAttemptAt?: string }): string | undefined =>
+  nextAttemptAt && `The next attempt is at ${formatLocalTime(nextAttemptAt)}.`
 
 const PARTIAL_BACKUP_KINDS: readonly PointSummary['kind'][] = [
   'incremental',

@@ -18,7 +18,7 @@ import { databaseReasons, dropReasons } from './database-reasons.ts'
 import { formatDiskProblem } from './disks.ts'
 import { describeObservedSites, hasObservedProblem, isGroupReady } from './failover-groups.ts'
 import { findRepairCommand, type Observations, type Remedy, type SourceFacts } from './overview.ts'
-import { failedRuns, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
+import { failedRuns, findNextAttempt, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
 import { walReasons } from './wal-reasons.ts'
 import { serverReasons } from './server-reasons.ts'
@@ -50,6 +50,8 @@ export interface HealthReason {
   remedy?: Remedy
   /** Workflow ID of the failed run, if a run is the cause. */
   run?: string
+  /** The ISO time at which `run` tries again, if it waits for the end of an outage. */
+  nextAttemptAt?: string
   /** ID of the recovery point, if its failed verification is the cause. */
   recoveryPoint?: string
 }
@@ -78,7 +80,7 @@ export function assessHealth(observed: Observations, now = Date.parse(observed.a
   const found = [...findReasons(observed, now)]
     .map(({ affects, ...reason }) => ({
       affects: new Set(affects),
-      reason: { ...reason, health: REASONS[reason.code].health },
+      reason: { ...reason, health: REASONS[reason.code].health, ...findNextAttempt(observed.runs, reason.run) },
     }))
     .sort((a, b) => compareHealth(a.reason, b.reason))
   const toVerdict = (problems: typeof found): HealthVerdict => ({

@@ -5,7 +5,7 @@ import { WORKFLOWS } from '../../contract/inputs.ts'
 import { viewQuery } from '../../contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { type RunPhase, SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
-import { HoldfastError, messageOf } from '../../core/errors.ts'
+import { ERRORS, type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
 import {
   addObservation,
   buildGroupOverview,
@@ -23,6 +23,8 @@ import { findStall } from '../../temporal/liveness.ts'
 import { readNotices } from '../../temporal/notices.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
+import { createFailure } from '../../temporal/runs/plain-failure.ts'
+import { readInterruptedAttempt } from '../../temporal/runs/waiting-runs.ts'
 import { inspectQueues } from '../../temporal/task-queues.ts'
 import { inspectSchedules } from './schedule-health.ts'
 import { WARM_STANDBY_TYPES } from '../../contract/warm-standby.ts'
@@ -42,7 +44,9 @@ export const VISIBLE_RUNS_QUERY = typesQuery(VISIBLE_TYPES)
  * other runs.
  */
 export const FREQUENT_TYPES = ['walSwitch', 'backupWhenDue', 'updateWarmStandby']
-const RUN_QUERIES = [VISIBLE_TYPES.filter((type) => !FREQUENT_TYPES.includes(type)), FREQUENT_TYPES].map(typesQuery)
+const TYPE_GROUPS = [VISIBLE_TYPES.filter((type) => !FREQUENT_TYPES.includes(type)), FREQUENT_TYPES]
+/** How long after the end of an attempt the listing may still lack the next attempt. */
+const LISTING_DELAY_MS = 30_000
 /** The maximum number of runs per query. */
 const MAX_RUNS = 500
 /**
@@ -53,9 +57,13 @@ const QUERY_TIMEOUT_MS = 3_000
 /** The deadline for reading the state from Temporal. A server that has not answered by then counts as unreachable. */
 const DEADLINE_MS = 60_000
 
-/** Returns the Temporal list filter for runs of these workflow types. */
-export function typesQuery(types: readonly string[]): string {
-  return `WorkflowType IN (${types.map((type) => `'${type}'`).join(', ')})`
+/**
+ * Returns the Temporal list filter for runs of these workflow types. It excludes the earlier attempts of a scheduled
+ * run, which would displace all other runs in a long outage, unless they ended after `attemptsSince`.
+ */
+export function typesQuery(types: readonly string[], attemptsSince?: Date): string {
+  const recent = attemptsSince ? ` OR CloseTime > '${attemptsSince.toISOString()}'` : ''
+  return `WorkflowType IN (${types.map((type) => `'${type}'`).join(', ')}) AND (ExecutionStatus != 'ContinuedAsNew'${recent})`
 }
 
 /**
@@ -135,15 +143,16 @@ export function createTemporalInspector(
   }
 
   const inspect = async (client: Client, now: number): Promise<TemporalState> => {
+    const attemptsSince = new Date(now - LISTING_DELAY_MS)
     const [found, ended, summaries] = await Promise.all([
-      Promise.all(RUN_QUERIES.map((query) => listRuns(client, query, MAX_RUNS))),
+      Promise.all(TYPE_GROUPS.map((types) => listRuns(client, typesQuery(types, attemptsSince), MAX_RUNS))),
       listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES),
       Array.fromAsync(client.schedule.list()),
     ])
-    const runs = found.flat().sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
+    const runs = addNextAttempts(found.flat()).sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
     const [schedules, queues, keys, notices, stalledSince, workerPrograms, differing] = await Promise.all([
-      inspectSchedules(client, config, summaries, now),
+      inspectSchedules(client, config, summaries, now, runs),
       inspectQueues(client, config, now),
       findLastKeyCheck(client),
       readNotices(client),
@@ -240,10 +249,36 @@ export async function listRuns(
 ): Promise<RunListing[]> {
   const runs: RunListing[] = []
   for await (const info of workflow.list({ query, pageSize: Math.min(limit, 1000) })) {
-    const run = toRunListing(info)
-    if ((!outcomes || outcomes.includes(run.outcome)) && runs.push(run) === limit) break
+    if (info.status.name === 'CONTINUED_AS_NEW' && runs.some((run) => run.workflowId === info.workflowId)) continue
+    runs.push(...listAttempts(info).filter(({ outcome }) => !outcomes || outcomes.includes(outcome)))
+    if (runs.length >= limit) break
   }
-  return runs
+  return runs.slice(0, limit)
+}
+
+/**
+ * Returns the listing of one execution. A run that waits for the end of an outage is listed as its last attempt, which
+ * has ended. That attempt stays listed until the next one has an outcome, so that its problem does not seem resolved.
+ */
+function listAttempts(info: WorkflowExecutionInfo): RunListing[] {
+  const run = toRunListing(info)
+  const attempt = readInterruptedAttempt(info)
+  if (!attempt) return [run]
+  const { outcome, startedAt, endedAt, nextAttemptAt, failure } = attempt
+  const { code, reason, ...parts } = failure
+  const cause = createFailure(code in ERRORS ? (code as ErrorCode) : 'UNEXPECTED', reason, parts)
+  const interrupted = { ...run, outcome, startedAt, endedAt, failure: cause }
+  if (attempt.runId === info.runId) return [run.endedAt ? interrupted : { ...interrupted, nextAttemptAt }]
+  return ['success', 'degraded', 'failed'].includes(run.outcome) ? [run] : [run, interrupted]
+}
+
+/** Gives the failed children of a waiting run, such as the backups of a set, the time of its next attempt. */
+function addNextAttempts(runs: RunListing[]): RunListing[] {
+  const waiting = new Map(runs.flatMap((run) => (run.nextAttemptAt ? [[run.workflowId, run.nextAttemptAt]] : [])))
+  return runs.map((run) => {
+    const nextAttemptAt = waiting.get(run.workflowId.replace(/(\/replicas)?\/[^/]+$/, ''))
+    return nextAttemptAt && run.outcome === 'failed' ? { ...run, nextAttemptAt } : run
+  })
 }
 
 function toRunListing({

@@ -14,6 +14,7 @@ import {
   SCHEDULE_PREFIX,
   SPREAD_JITTER_MS,
 } from '../../temporal/schedules.ts'
+import type { RunListing } from '../../temporal/runs/describe.ts'
 import { getMemberName } from '../../config/lookup.ts'
 
 export interface ScheduleStatus {
@@ -46,13 +47,14 @@ const BACKUP_WORKFLOWS: readonly DesiredSchedule['workflowType'][] = ['backup', 
 
 /**
  * Returns the status of every configured schedule. `summaries` is Temporal's schedule listing, and `now` is in epoch
- * milliseconds.
+ * milliseconds. `runs` tells which open runs try again after an outage.
  */
 export async function inspectSchedules(
   client: Pick<Client, 'schedule'>,
   config: Config,
   summaries: readonly ScheduleSummary[],
   now: number,
+  runs: readonly RunListing[] = [],
 ): Promise<ScheduleStatus[]> {
   const found = new Map(summaries.map((summary) => [summary.scheduleId, summary]))
   const dueAt = createLastDueLookup(now - GRACE_MS)
@@ -77,8 +79,10 @@ export async function inspectSchedules(
       const { state, info } = described
       const running = info.runningActions[0]?.workflow.workflowId
       const isSkipping = running !== undefined && wasMissed(described, lastDueAt)
+      // An attempt can last beyond the next due time. Its run then replaces the skipped one, and reports its own failure.
+      const isRetrying = runs.some(({ workflowId, failure }) => workflowId === running && failure)
       const isExpected =
-        waitsForWindow(config, desired, lastDueAt) || isWithinFreshness(config, desired, described, now)
+        isRetrying || waitsForWindow(config, desired, lastDueAt) || isWithinFreshness(config, desired, described, now)
       if (isSkipping && !state.paused && isExpected) return status
       return {
         ...status,

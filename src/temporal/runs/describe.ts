@@ -36,6 +36,13 @@ export interface RunListing {
   startedAt: string
   endedAt?: string
   outcome: 'running' | 'waiting' | 'success' | 'degraded' | 'failed' | 'cancelled' | 'skipped'
+  /**
+   * The cause of an attempt that an outage has interrupted. Such an attempt is listed as ended, although its workflow
+   * may be open. Use this field instead of the workflow's result, which would wait for the last attempt.
+   */
+  failure?: Failure
+  /** The ISO time at which this run, or its parent, tries again after an outage. */
+  nextAttemptAt?: string
 }
 
 /** The user, schedule or parent run that started a run, and the reason. */

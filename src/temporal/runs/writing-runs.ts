@@ -2,6 +2,7 @@
 import type { Client } from '@temporalio/client'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
+import { readInterruptedAttempt } from './waiting-runs.ts'
 
 /**
  * Whether a workflow, or a child that it starts later, writes to a repository. The audit record does not count, because
@@ -42,12 +43,13 @@ const WRITES_TO_REPOSITORY: Record<WorkflowType, boolean> = {
 
 /**
  * Returns the workflow IDs of the running workflows that may still write. A run that waits for a person is left out,
- * because that can take days. Throws if Temporal cannot be reached.
+ * because that can take days, and so is a run that waits for the end of an outage. Throws if Temporal cannot be reached.
  */
 export async function listWritingRuns(client: Client): Promise<string[]> {
   const types = Object.entries(WRITES_TO_REPOSITORY).flatMap(([type, writes]) => (writes ? `'${type}'` : []))
   const query = `ExecutionStatus = 'Running' AND WorkflowType IN (${types.join(', ')})`
   return (await Array.fromAsync(client.workflow.list({ query })))
     .filter((run) => run.typedSearchAttributes.get(SEARCH_ATTRIBUTES.outcome) !== 'awaiting-operator')
+    .filter((run) => readInterruptedAttempt(run)?.runId !== run.runId)
     .map(({ workflowId }) => workflowId)
 }

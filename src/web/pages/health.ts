@@ -5,6 +5,7 @@
 import { html } from 'ghtml'
 import { formatBytes, formatDuration, formatList, formatTimeSpan, plural } from '../../core/format.ts'
 import type { HealthReason, SourceOverview } from '../../monitoring/status/health.ts'
+import { formatNextAttempt } from '../../monitoring/status/failed-runs.ts'
 import { missesRpo, missesRto } from '../../monitoring/status/recovery-objectives.ts'
 import { EXPORT_KIT_COMMAND } from '../../monitoring/status/recovery-kit.ts'
 import { describeMissingSandboxes, type QueueStatus } from '../../temporal/task-queues.ts'
@@ -69,12 +70,13 @@ function renderWithObjective(value: string, objective: number | undefined, isMis
  * instead of the command, if the user may start the fix. `prefix` is HTML that precedes each problem.
  */
 export function renderReasons(reasons: readonly HealthReason[], context: FormContext, prefix = ''): string[] {
-  return reasons.map(({ text, detail, command, remedy, run }, index) => {
+  return reasons.map(({ text, detail, command, remedy, run, nextAttemptAt }, index) => {
     const label = remedy?.type === 'backup' ? 'Back up now' : 'Verify now'
     const button = remedy && index === 0 ? startForm(context, remedy.type, label, remedy.input) : ''
     const actions = (run === undefined ? '' : linkButton('Open the run', runPagePath(run))) + button
     const cause = detail && html`<p class="quiet">${detail}</p>`
-    return html`<div class="reason"><div>!${prefix}<b>${text}.</b>!${cause}</div>!${actionBar(actions || commandSnippet(command))}</div>`
+    const retry = nextAttemptAt && html`<p class="quiet">${formatNextAttempt({ nextAttemptAt })}</p>`
+    return html`<div class="reason"><div>!${prefix}<b>${text}.</b>!${cause}!${retry}</div>!${actionBar(actions || commandSnippet(command))}</div>`
   })
 }
 

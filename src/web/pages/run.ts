@@ -1,4 +1,5 @@
 /** The page of a run: who started it, pending decisions, progress, the result or failure, and operator actions. */
+import { RETRY_PHASE } from '../../contract/outage-retry.ts'
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import { WORKFLOWS, type WorkflowType } from '../../contract/inputs.ts'
@@ -119,6 +120,8 @@ function describeState({ status, result, view, failure }: RunDescription): {
       return { phrase: 'is waiting for a confirmation', status: ['warn', 'Nothing has changed yet'] }
     if (view?.decision || view?.awaiting)
       return { phrase: 'is waiting for an operator', status: OUTCOME_BADGES.waiting }
+    if (view?.phase === RETRY_PHASE)
+      return { phrase: 'is waiting for the end of an outage', status: ['warn', 'Will try again'] }
     return { phrase: 'is running', status: OUTCOME_BADGES.running }
   }
   const ending = ENDINGS[failure?.code ?? '']

@@ -1,0 +1,64 @@
+/** Activities for the scheduled runs that wait for the end of an outage. */
+import { listSourceRepositories } from '../../src/config/lookup.ts'
+import type { Config } from '../../src/config/schema.ts'
+import { getWindowState, parseWindows } from '../../src/core/time/time-windows.ts'
+import { listScheduledSources } from '../../src/monitoring/status/schedule-health.ts'
+import { endRetryPauses } from '../../src/temporal/runs/waiting-runs.ts'
+import { type DesiredSchedule, ignoreMissingSchedule, planSchedules } from '../../src/temporal/schedules.ts'
+import type { Services } from './services.ts'
+
+/** The activities that limit and end the wait of a scheduled run. */
+export type OutageRetryActivities = ReturnType<typeof createOutageRetryActivities>
+
+/** Creates the activities that limit and end the wait of a scheduled run. */
+export function createOutageRetryActivities(services: Pick<Services, 'client' | 'config'>) {
+  const { config } = services
+  return {
+    /**
+     * Returns the ISO time by which a scheduled run must have ended: the next run of its schedule, or the end of the
+     * backup window of `source` if that is earlier. If the run must not try again, returns the reason as `obstacle`.
+     */
+    async findRetryDeadline({
+      scheduleId,
+      workflowId,
+      source = '',
+    }: {
+      scheduleId: string
+      workflowId: string
+      source?: string
+    }): Promise<{ deadline?: string; obstacle?: string }> {
+      const schedule = await services.client.schedule.getHandle(scheduleId).describe().catch(ignoreMissingSchedule)
+      // A schedule that was created again does not know the run, and would start another one next to it.
+      if (!schedule?.info.runningActions.some(({ workflow }) => workflow.workflowId === workflowId))
+        return { obstacle: `the schedule ${scheduleId} was deleted, or does not wait for this run` }
+      if (schedule.state.paused) return { obstacle: `the schedule ${scheduleId} is paused` }
+      const [nextRun] = schedule.info.nextActionTimes
+      if (!nextRun) return { obstacle: `the schedule ${scheduleId} has ended` }
+
+      const windows = config.sources[source]?.windows
+      const window = windows && getWindowState(parseWindows(windows), new Date())
+      if (window && !window.open) return { obstacle: `the backup window of ${source} is closed` }
+      return { deadline: (window?.until && window.until < nextRun ? window.until : nextRun).toISOString() }
+    },
+
+    /** Makes the waiting runs try again whose outage is probably over, because a backup of `source` has succeeded. */
+    async wakeWaitingRuns({ source }: { source: string }): Promise<void> {
+      let schedules: DesiredSchedule[] | undefined
+      await endRetryPauses(services.client, (scheduleId, code) => {
+        schedules ??= planSchedules(config)
+        const schedule = schedules.find(({ id }) => id === scheduleId)
+        const waiting = schedule ? listScheduledSources(config, schedule) : []
+        return waiting.some((other) => sharesOutage(config, source, other, code))
+      })
+    },
+  }
+}
+
+/** Returns true if the failure of `other` with the error `code` would have affected a backup of `source` too. */
+function sharesOutage({ sources, discovered }: Config, source: string, other: string, code: string): boolean {
+  if (source === other) return true
+  const [own, others] = [sources[source], sources[other]]
+  if (code === 'STORE_UNREACHABLE') return !!own && !!others && listSourceRepositories(others).includes(own.repository)
+  const server = discovered?.get(source)?.server
+  return server !== undefined && server === discovered?.get(other)?.server
+}

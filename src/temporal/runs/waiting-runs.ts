@@ -1,0 +1,28 @@
+/** Finds and wakes the scheduled runs that wait for the end of an outage. */
+import type { Client, WorkflowExecutionInfo } from '@temporalio/client'
+import { ATTEMPT_MEMO_KEY, type InterruptedAttempt, RETRY_PHASE, retryNowSignal } from '../../contract/outage-retry.ts'
+import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
+import { ignoreMissingWorkflow } from '../group-watch.ts'
+
+const WAITING_QUERY = `ExecutionStatus = 'Running' AND ${SEARCH_ATTRIBUTES.phase.name} = '${RETRY_PHASE}'`
+
+/** Returns the last attempt of a run that an outage has interrupted, if any. */
+export const readInterruptedAttempt = ({ memo }: Pick<WorkflowExecutionInfo, 'memo'>) =>
+  memo?.[ATTEMPT_MEMO_KEY] as InterruptedAttempt | undefined
+
+/**
+ * Ends the pause of the selected waiting runs. Each then tries again, or ends if its schedule is paused or gone.
+ *
+ * @param isSelected - Receives the ID of a run's schedule, and the error code of its last attempt.
+ */
+export async function endRetryPauses(
+  { workflow }: Client,
+  isSelected: (scheduleId: string, code: string) => boolean,
+): Promise<void> {
+  for (const run of await Array.fromAsync(workflow.list({ query: WAITING_QUERY }))) {
+    const attempt = readInterruptedAttempt(run)
+    const scheduleId = String(run.searchAttributes['TemporalScheduledById']?.[0])
+    if (attempt?.runId === run.runId && isSelected(scheduleId, attempt.failure.code))
+      await workflow.getHandle(run.workflowId, run.runId).signal(retryNowSignal).catch(ignoreMissingWorkflow)
+  }
+}
