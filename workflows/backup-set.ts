@@ -8,7 +8,7 @@ import { isScheduledRun } from './lib/run-context.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { runChild } from './lib/define-workflow.ts'
 import { type RootFailure, tolerate, workflowFailure } from './lib/failure.ts'
-import { defineRetriedWorkflow, noteOutage } from './lib/outlast-outage.ts'
+import { defineRetriedWorkflow, noteOutage, probeSource } from './lib/outlast-outage.ts'
 import { probeRepository } from './lib/retry-on-replica.ts'
 import type { Run } from './lib/run-state.ts'
 
@@ -83,11 +83,8 @@ function noteMemberOutages(
   })
   const awaited = failed.some(({ required }) => required) ? failed.filter(({ required }) => required) : failed
   for (const { source, failure } of awaited) {
-    const probeSource = async () => {
-      const { host } = await control.resolveSource({ source })
-      await dataWorker(host, 'backup').preflight({ source, kind }, source)
-    }
-    noteOutage({ failure, probe: failure.code === 'STORE_UNREACHABLE' ? () => probeRepository(source) : probeSource })
+    const probe = () => (failure.code === 'STORE_UNREACHABLE' ? probeRepository(source) : probeSource(source, kind))
+    noteOutage({ failure, probe, repeatsWork: true })
   }
   return awaited.length > 0 && awaited.every(({ failure }) => failure.isOutage)
 }

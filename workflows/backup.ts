@@ -17,7 +17,8 @@ import { backupWorkers, findRepositoryWorker, lookup } from './lib/activity-opti
 import { describeMissingRecord } from './lib/audit.ts'
 import { runChild, startChildRun } from './lib/define-workflow.ts'
 import { rootFailure, toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
-import { defineRetriedWorkflow, noteOutage, retryWaitingRuns } from './lib/outlast-outage.ts'
+import { defineRetriedWorkflow, noteOutage, probeSource, retryWaitingRuns } from './lib/outlast-outage.ts'
+import { probeRepository } from './lib/retry-on-replica.ts'
 import { isWorkerLost, type Placement, withWorkerFallback } from './lib/retry-on-worker.ts'
 import { acceptUnappliedConfig, isScheduledRun } from './lib/run-context.ts'
 import { withLocks } from './lib/with-locks.ts'
@@ -56,6 +57,8 @@ const UNAVAILABLE_REPOSITORY_CODES = [
  */
 export const backup = defineRetriedWorkflow('backup', {
   kind: ({ kind }) => kind,
+  // Any of several repositories can take the backup, which only an attempt shows.
+  probe: async ({ source, kind }, { code }) => code === 'STORE_UNREACHABLE' || probeSource(source, kind),
   async execute(input, run) {
     const { source, kind } = input
     const wait = input.wait ?? isScheduledRun()
@@ -168,8 +171,12 @@ async function backUpToRepositories(run: Run, input: ParsedInput<'backup'>) {
   }
   const [first, ...others] = points
   if (!first) throw combineFailures(failures)
-  for (const { name, error } of failures)
-    run.warn('not-replicated', `The repository ${name} did not receive this backup: ${rootFailure(error).message}`)
+  for (const { name, error } of failures) {
+    const failure = rootFailure(error)
+    run.warn('not-replicated', `The repository ${name} did not receive this backup: ${failure.message}`)
+    if (name === own || isBackedUpSeparately)
+      noteOutage({ failure, probe: () => probeRepository(input.source, name), repeatsWork: true })
+  }
   return { first, others, resolved }
 }
 

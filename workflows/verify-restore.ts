@@ -24,6 +24,7 @@ import { type Run, unlessEmpty } from './lib/run-state.ts'
  */
 export const verifyRestore = defineRetriedWorkflow('verifyRestore', {
   kind: ({ depth }) => depth,
+  probe: ({ source, repository }) => probeRepository(source, repository),
   async execute(input, run) {
     const { source } = input
     run.phase('verification')
@@ -42,7 +43,7 @@ export const verifyRestore = defineRetriedWorkflow('verifyRestore', {
     if (!result.ok) throw verificationError(source, result)
     // The intended repository still lacks a verification if a replica was read, or if the result was not stored.
     if (run.warnings.some(({ id }) => id === 'replica-used' || id === 'not-recorded'))
-      noteOutage({ probe: () => probeRepository(source, input.repository) })
+      noteOutage({ probe: () => probeRepository(source, input.repository), repeatsWork: true })
     return result
   },
 })

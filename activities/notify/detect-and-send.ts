@@ -109,9 +109,10 @@ async function describeFinishedRuns(
   return reasons
 }
 
-async function describeRunResult({ workflowId, type }: RunListing, client: Client): Promise<string> {
+async function describeRunResult({ workflowId, runId, type, failure }: RunListing, client: Client): Promise<string> {
+  if (failure) return failure.message
   try {
-    const result: unknown = await client.workflow.getHandle(workflowId).result()
+    const result: unknown = await client.workflow.getHandle(workflowId, runId).result()
     if (type === 'drill') return listDrillProblems(result as WorkflowResult<'drill'>).join('; ')
     const { to, measurement, loss } =
       type === 'failback' ? (result as WorkflowResult<'failback'>).switch : (result as WorkflowResult<'failover'>)

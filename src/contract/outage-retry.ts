@@ -22,6 +22,8 @@ export interface InterruptedAttempt {
   /** The number of pauses so far, including the current one. */
   pauses: number
   nextAttemptAt: string
+  /** The number of attempts so far that have repeated successful work, such as the backups of a set's other members. */
+  repetitions: number
 }
 
 const FIRST_PAUSE_MS = 30_000

@@ -363,7 +363,7 @@ export interface FailureParts {
   isWalGone?: boolean
   /** True if a more privileged login would avoid this failure. */
   needsLogin?: boolean
-  /** True if a server or repository cannot be reached, although the error is not retryable or has another code. */
+  /** Whether a server or repository cannot be reached. Set only if the code and `retryable` suggest otherwise. */
   isOutage?: boolean
   /** True if a repository accepts connections, or drops them, without any answer. */
   isSilent?: boolean

@@ -3,8 +3,10 @@ import { mkdtemp, rm, writeFile } from 'node:fs/promises'
 import { tmpdir } from 'node:os'
 import { join } from 'node:path'
 import { Context } from '@temporalio/activity'
+import { ApplicationFailure } from '@temporalio/common'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createNotifyActivities } from '../../activities/notify/detect-and-send.ts'
+import { createOutageRetryActivities } from '../../activities/runtime/outage-retry.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { withWatchdog } from '../../activities/runtime/watchdog-interceptor.ts'
 import type { OpenedServices } from '../../src/monitoring/status/opened-services.ts'
@@ -104,6 +106,26 @@ test('status exits with 3 after a failed backup, until a backup succeeds', async
   await stage.play(sourceFakes({ publish }), () => expect(execute('backup', 'failing')).rejects.toThrow())
   await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
   await stage.play(sourceFakes(), () => execute('backup', 'succeeding'))
+  await expect.poll(status, POLL).toEqual([0])
+})
+
+test('a scheduled backup that waits for the end of an outage is reported with its cause and its next attempt', async () => {
+  const config = await loadConfig(file)
+  const { client } = stage
+  const { detectIncidents } = createNotifyActivities({ ...services, config, client } as unknown as Services)
+  const refused = ApplicationFailure.create({ type: 'SOURCE_UNREACHABLE', message: 'refused', nextRetryDelay: 1 })
+  const fakes = sourceFakes({ checkBackupWindow: async () => ({}), ...createOutageRetryActivities({ client, config }) })
+  await stage.play({ ...fakes, preflight: () => Promise.reject(refused) }, async () => {
+    await client.schedule.getHandle('holdfast/orders/scheduled').trigger()
+    await expect.poll(status, POLL).toEqual([3, 'backupFailed'])
+    const summary = expect.stringMatching(/refused\. The next attempt is at /)
+    expect((await detectIncidents(null)).messages).toMatchObject([{ event: 'opened', summary }])
+  })
+  await stage.play(fakes, async () => {
+    await execute('backup', 'by-hand')
+    const [run] = await listRuns(client, "TemporalScheduledById = 'holdfast/orders/scheduled'", 1)
+    expect(await client.workflow.getHandle(run?.workflowId ?? '').result()).toMatchObject({ outcome: 'success' })
+  })
   await expect.poll(status, POLL).toEqual([0])
 })
 

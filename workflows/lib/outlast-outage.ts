@@ -5,7 +5,7 @@
  * that its schedule starts no second run, and continues as new for the next attempt, so that its history stays small.
  */
 import { condition, makeContinueAsNewFunc, patched, setHandler, upsertMemo, workflowInfo } from '@temporalio/workflow'
-import type { WorkflowInput, WorkflowType } from '../../src/contract/inputs.ts'
+import type { ParsedInput, WorkflowInput, WorkflowType } from '../../src/contract/inputs.ts'
 import {
   ATTEMPT_MEMO_KEY,
   type InterruptedAttempt,
@@ -14,7 +14,8 @@ import {
   retryNowSignal,
 } from '../../src/contract/outage-retry.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
-import { control, controlWith } from './activity-options.ts'
+import type { PointKind } from '../../src/core/points/ids.ts'
+import { control, controlWith, dataWorker } from './activity-options.ts'
 import { defineWorkflow } from './define-workflow.ts'
 import { explainMissingWorker, type RootFailure, rootFailure, tolerate } from './failure.ts'
 import { getScheduleId, isScheduledRun } from './run-context.ts'
@@ -24,10 +25,12 @@ import type { Run } from './run-state.ts'
 interface Outage {
   /** If absent, the first call of `probe` decides whether the cause is an outage. */
   failure?: RootFailure
-  /** Throws while the outage lasts. It keeps the run from repeating the work that has succeeded at each attempt. */
+  /** Throws while the outage lasts. Until it passes, the run starts no attempt, and so takes no lock and repeats no work. */
   probe?(): Promise<unknown>
   /** True if `probe` also does the missing work, so that no new attempt is needed. */
   isRepairedByProbe?: true
+  /** True if a new attempt would repeat a backup or a test restore that has succeeded. */
+  repeatsWork?: true
 }
 
 /** The outages of this attempt. Each execution has its own copy of the module's state. */
@@ -35,6 +38,8 @@ let outages: Outage[] = []
 
 /** Temporal logs a warning for a large memo. */
 const MAX_REASON_LENGTH = 600
+/** Limits the backups and restores that a run repeats if its probes pass, but its attempts still fail in part. */
+const MAX_REPETITIONS = 3
 const PATCH_ID = 'outlast-outage'
 
 /** Makes a scheduled run try again even if it ends as degraded. Ignores a failure that is not an outage. */
@@ -49,14 +54,17 @@ export function noteOutage(outage: Outage): void {
  */
 export function defineRetriedWorkflow<T extends WorkflowType>(
   type: T,
-  definition: Parameters<typeof defineWorkflow<T>>[1],
+  definition: Parameters<typeof defineWorkflow<T>>[1] & {
+    /** Throws while the outage that has caused `failure` lasts. */
+    probe?(input: ParsedInput<T>, failure: RootFailure): Promise<unknown>
+  },
 ) {
-  let started: { run: Run; subject: string } | undefined
+  let started: { run: Run; subject: string; input: ParsedInput<T> } | undefined
   const attempt = defineWorkflow(type, {
     ...definition,
     execute(input, run) {
       const { source, set } = input as { source?: string; set?: string }
-      started = { run, subject: source ?? set ?? type }
+      started = { run, subject: source ?? set ?? type, input }
       return definition.execute(input, run)
     },
   })
@@ -64,14 +72,15 @@ export function defineRetriedWorkflow<T extends WorkflowType>(
   return async (input: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const retry = async (outcome: InterruptedAttempt['outcome']) => {
       if (!started || outages.length === 0 || !isScheduledRun() || !patched(PATCH_ID)) return
-      if (!(await awaitNextAttempt(started.run, started.subject, outcome))) return
+      const last = await awaitNextAttempt(started.run, started.subject, outcome)
+      if (!last) return
       const { steps: _, ...memo } = workflowInfo().memo ?? {}
-      await makeContinueAsNewFunc({ memo })(input)
+      await makeContinueAsNewFunc({ memo: { ...memo, [ATTEMPT_MEMO_KEY]: last } })(input)
     }
     const result = await attempt(input).catch(async (error: unknown) => {
       const failure = rootFailure(explainMissingWorker(error, started?.subject ?? type))
       if (failure.isOutage) {
-        outages.unshift({ failure })
+        outages.unshift({ failure, probe: async () => started && definition.probe?.(started.input, failure) })
         await retry('failed')
       }
       throw error
@@ -81,8 +90,12 @@ export function defineRetriedWorkflow<T extends WorkflowType>(
   }
 }
 
-/** Waits until the next attempt is due, and returns true. Returns false if the run is to end instead. */
-async function awaitNextAttempt(run: Run, subject: string, outcome: InterruptedAttempt['outcome']): Promise<boolean> {
+/** Waits until the next attempt is due, and returns the record of this one. Returns undefined if the run is to end. */
+async function awaitNextAttempt(
+  run: Run,
+  subject: string,
+  outcome: InterruptedAttempt['outcome'],
+): Promise<InterruptedAttempt | undefined> {
   const { workflowId, runId, workflowType, memo } = workflowInfo()
   const times = { startedAt: new Date(run.startedAt).toISOString(), endedAt: new Date().toISOString() }
   let attemptMs = Date.now() - run.startedAt
@@ -97,21 +110,25 @@ async function awaitNextAttempt(run: Run, subject: string, outcome: InterruptedA
   // A degraded attempt may only know that it has used a replica, and not why.
   await runProbes(({ failure }) => !failure)
   const failure = outages[0]?.failure
-  if (!failure) return false
+  if (!failure) return undefined
   const needsAttempt = outages.some(({ isRepairedByProbe }) => !isRepairedByProbe)
+  const repeatsWork = outages.some(({ repeatsWork }) => repeatsWork)
 
   const { phase } = run.view
   const end = (status: 'done' | 'skipped', detail?: string) => {
     run.setStep('awaitRetry', status, detail)
     if (run.view.phase !== phase) run.phase(phase)
-    return status === 'done' && needsAttempt
+    return undefined
   }
   let isWoken = false
   setHandler(retryNowSignal, () => {
     isWoken = true
   })
 
-  let pauses = (memo?.[ATTEMPT_MEMO_KEY] as InterruptedAttempt | undefined)?.pauses ?? 0
+  let { pauses = 0, repetitions = 0 } = (memo?.[ATTEMPT_MEMO_KEY] ?? {}) as Partial<InterruptedAttempt>
+  if (repeatsWork && repetitions >= MAX_REPETITIONS)
+    return end('skipped', `${repetitions + 1} attempts were incomplete`)
+  let attempt: InterruptedAttempt
   do {
     const { deadline, obstacle } = await findDeadline()
     if (deadline === undefined) return end('skipped', obstacle)
@@ -121,8 +138,8 @@ async function awaitNextAttempt(run: Run, subject: string, outcome: InterruptedA
     // The status reads the memo, and reports the attempt as if the run had ended.
     pauses += 1
     const nextAttemptAt = new Date(startAt).toISOString()
-    const attempt = { runId, outcome, ...times, failure: summarizeFailure(failure), pauses, nextAttemptAt }
-    upsertMemo({ [ATTEMPT_MEMO_KEY]: attempt satisfies InterruptedAttempt })
+    attempt = { runId, outcome, ...times, failure: summarizeFailure(failure), pauses, nextAttemptAt, repetitions }
+    upsertMemo({ [ATTEMPT_MEMO_KEY]: attempt })
     run.setStep('awaitRetry', 'running', `the next attempt is at ${nextAttemptAt}`)
     if (run.view.phase !== RETRY_PHASE) run.phase(RETRY_PHASE)
     await condition(() => isWoken, startAt - Date.now())
@@ -133,13 +150,12 @@ async function awaitNextAttempt(run: Run, subject: string, outcome: InterruptedA
     if (current.deadline === undefined) return end('skipped', current.obstacle)
 
     // Only a new attempt starts a new history.
-    if (workflowInfo().continueAsNewSuggested) return true
+    if (workflowInfo().continueAsNewSuggested) return attempt
     const probedAt = Date.now()
-    outages = outages.filter(({ probe }) => probe)
     await runProbes(() => true)
     attemptMs = Date.now() - probedAt
   } while (outages.length > 0)
-  return needsAttempt || end('done')
+  return needsAttempt ? { ...attempt, repetitions: repetitions + Number(repeatsWork) } : end('done')
 }
 
 /** Probes the selected outages, and forgets those that are over. Any other error is left to the next attempt. */
@@ -153,6 +169,15 @@ async function runProbes(isSelected: (outage: Outage) => boolean): Promise<void>
     return failure?.isOutage ? [{ ...outage, failure }] : []
   })
   outages = (await Promise.all(probed)).flat()
+}
+
+/** The pauses of the run replace the retries of a probe. */
+const PROBE_OPTIONS = { retry: { maximumAttempts: 1 } }
+
+/** Runs the checks that precede a backup. Throws if the source or its worker cannot be reached. Takes no lock. */
+export async function probeSource(source: string, kind: PointKind): Promise<void> {
+  const { host } = await controlWith(PROBE_OPTIONS).resolveSource({ source })
+  await dataWorker(host, 'backup', PROBE_OPTIONS).preflight({ source, kind }, source)
 }
 
 const summarizeFailure = ({ code, reason, next, details }: RootFailure): InterruptedAttempt['failure'] => ({

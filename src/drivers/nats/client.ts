@@ -17,7 +17,7 @@ import {
   nkeyAuthenticator,
 } from 'nats'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { explainNetworkError } from '../../util/network/network-errors.ts'
+import { explainNetworkError, toErrorOptions } from '../../util/network/network-errors.ts'
 import { run } from '../../util/process/run.ts'
 import type { Job } from '../../driver-kit/job.ts'
 import type { NatsSourceConfig } from './config.ts'
@@ -177,8 +177,12 @@ function connectionError(cause: unknown, object: string, subject = 'JetStream re
     return errors.sourceUnreachable(`${object} does not respond to ${subject}`, { object, cause, next })
   }
   const networkError = (cause instanceof NatsError && cause.chainedError) || cause
-  const next = explainNetworkError((networkError as NodeJS.ErrnoException).code, 'tls.caFile')?.next
-  return errors.sourceUnreachable(`Cannot connect to ${object}: ${messageOf(cause)}`, { object, cause, next })
+  const advice = explainNetworkError((networkError as NodeJS.ErrnoException).code, 'tls.caFile')
+  return errors.sourceUnreachable(`Cannot connect to ${object}: ${messageOf(cause)}`, {
+    object,
+    cause,
+    ...toErrorOptions(advice),
+  })
 }
 
 export const streamInfo = (js: JetStream, stream: string, body?: object): Promise<StreamInfo> =>

@@ -6,7 +6,7 @@ import { readFile } from 'node:fs/promises'
 import { isIP } from 'node:net'
 import { Redis, type RedisOptions } from 'ioredis'
 import { errors, HoldfastError, messageOf } from '../../core/errors.ts'
-import { explainNetworkError } from '../../util/network/network-errors.ts'
+import { explainNetworkError, toErrorOptions } from '../../util/network/network-errors.ts'
 import { run } from '../../util/process/run.ts'
 import { currentWatchdog } from '../../util/concurrency/watchdog.ts'
 import type { LiveTarget } from '../../driver-kit/driver.ts'
@@ -191,7 +191,8 @@ function toRedisError(address: string, error: unknown, connectionError: unknown)
     return errors.sourceUnreachable(`Cannot connect to ${address}: ${message || code}`, {
       object: address,
       cause,
-      next: advice?.next ?? 'check that the server is running, and that this worker can reach it',
+      next: 'check that the server is running, and that this worker can reach it',
+      ...toErrorOptions(advice),
     })
   return error
 }

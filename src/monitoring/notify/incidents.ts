@@ -8,7 +8,7 @@ import { runPagePath } from '../../contract/urls.ts'
 import { type GroupOverview, isAwaitingConfirmation, SWITCH_WORKFLOWS } from '../status/failover-groups.ts'
 import { formatReasonTitle, type HealthReason, type Overview, type SourceOverview } from '../status/health.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
-import { failedRuns, getRunSeriesKey, isManualRun } from '../status/failed-runs.ts'
+import { failedRuns, formatNextAttempt, getRunSeriesKey, isManualRun } from '../status/failed-runs.ts'
 import { REASONS } from '../status/reason-codes.ts'
 import { runName } from '../../results/run-name.ts'
 
@@ -204,7 +204,10 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
       // Only an operator ends this incident, so waiting cannot avoid a false alarm.
       ...(code === 'stateLost' && { isImmediate: true as const }),
       text: {
-        summary: group.map(formatReasonSentence).join(' '),
+        summary: [
+          ...group.map(formatReasonSentence),
+          ...new Set(group.flatMap((reason) => formatNextAttempt(reason) ?? [])),
+        ].join(' '),
         impact,
         commands: [...new Set(group.map(({ command }) => command))],
         ...(source && { path: `sources/${encodeURIComponent(subject)}` }),

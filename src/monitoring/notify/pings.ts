@@ -18,7 +18,8 @@ export function planPings(
     const running = runs.find((run) => run.type === 'backup' && run.subject === source && run.endedAt === undefined)
     const ended = findLastBackupRun(runs, source)
     const alreadySent = pinged[source] ?? ''
-    const end = ended && `${ended.workflowId} ended`
+    // The attempts of a run have the same workflow ID, and the success of a later one needs its own ping.
+    const end = ended && `${ended.workflowId} ${ended.outcome === 'failed' && ended.failure ? 'interrupted' : 'ended'}`
     const isReportable = ended?.endedAt !== undefined && ended.endedAt > since && ended.outcome !== 'cancelled'
     if (isReportable && end !== undefined && !alreadySent.includes(end)) {
       // A completed backup counts as a failure if the source is failing, for example after a failed verification.

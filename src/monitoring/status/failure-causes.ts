@@ -28,15 +28,17 @@ export function createCauseLookup({ client, services, config }: Required<Collect
     if (detail !== undefined || (run ?? recoveryPoint) === undefined) return reason
     const key = `${code} ${subject} ${recoveryPoint}`
     // A workflow ID can be reused, so the start time identifies the run. A recovery point can fail for another cause.
-    const all = [...failures, ...runs]
+    const all = [...runs, ...failures]
+    const failed = all.find(({ workflowId, endedAt }) => workflowId === run && endedAt !== undefined)
+    if (failed?.failure) return { ...reason, detail: failed.failure.message }
     const version =
-      run === undefined
-        ? findLastCheckOrRunEnd(all, 'verifyRestore', source)
-        : `${run} ${all.find(({ workflowId }) => workflowId === run)?.startedAt}`
+      run === undefined ? findLastCheckOrRunEnd(all, 'verifyRestore', source) : `${run} ${failed?.startedAt}`
     const cached = cache.get(key)
     if (cached?.version === version) return { ...reason, detail: cached.cause }
     const read = async () =>
-      run === undefined ? readFailedCheck(source, recoveryPoint ?? '') : readRunError(await client(), run)
+      run === undefined
+        ? readFailedCheck(source, recoveryPoint ?? '')
+        : readRunError(await client(), run, failed?.runId)
     const cause = await read().catch(() => undefined)
     if (cause !== undefined) cache.set(key, { version, cause })
     return { ...reason, detail: cause }
@@ -50,9 +52,9 @@ export function createCauseLookup({ client, services, config }: Required<Collect
 }
 
 /** Returns the error message of a failed run, or undefined if the run has not failed or Temporal does not answer. */
-async function readRunError(client: Client, run: string): Promise<string | undefined> {
+async function readRunError(client: Client, run: string, runId?: string): Promise<string | undefined> {
   try {
-    await client.withDeadline(Date.now() + TIMEOUT_MS, () => client.workflow.getHandle(run).result())
+    await client.withDeadline(Date.now() + TIMEOUT_MS, () => client.workflow.getHandle(run, runId).result())
   } catch (error) {
     if (error instanceof Error && error.name === 'WorkflowFailedError') return toFailure(error).message
   }

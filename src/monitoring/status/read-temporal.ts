@@ -267,7 +267,7 @@ function listAttempts(info: WorkflowExecutionInfo): RunListing[] {
   const { outcome, startedAt, endedAt, nextAttemptAt, failure } = attempt
   const { code, reason, ...parts } = failure
   const cause = createFailure(code in ERRORS ? (code as ErrorCode) : 'UNEXPECTED', reason, parts)
-  const interrupted = { ...run, outcome, startedAt, endedAt, failure: cause }
+  const interrupted = { ...run, runId: attempt.runId, outcome, startedAt, endedAt, failure: cause }
   if (attempt.runId === info.runId) return [run.endedAt ? interrupted : { ...interrupted, nextAttemptAt }]
   return ['success', 'degraded', 'failed'].includes(run.outcome) ? [run] : [run, interrupted]
 }
@@ -283,6 +283,7 @@ function addNextAttempts(runs: RunListing[]): RunListing[] {
 
 function toRunListing({
   workflowId,
+  runId,
   type,
   status,
   startTime,
@@ -298,6 +299,7 @@ function toRunListing({
   const restore = (memo?.['restore'] as RunListing['restore']) ?? (target && { target })
   return {
     workflowId,
+    runId,
     type,
     phase,
     subject,

@@ -20,6 +20,8 @@ import type { SampleRows } from '../../contract/table-preview.ts'
 /** A run as Temporal lists it. */
 export interface RunListing {
   workflowId: string
+  /** Temporal's ID of the execution. A later run can have the same workflow ID. */
+  runId?: string
   type: string
   /** The current phase, or the last phase that the run reached. */
   phase?: RunPhase

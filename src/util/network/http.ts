@@ -10,7 +10,7 @@ import type { Agent, Dispatcher } from 'undici'
 import { type ErrorCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { isLoopback } from './local-address.ts'
 import { findProxy } from './proxy.ts'
-import { explainNetworkError } from './network-errors.ts'
+import { explainNetworkError, toErrorOptions } from './network-errors.ts'
 
 /** The options of one request. Without `timeoutMs` and `idleMs`, only `signal` limits its duration. */
 export interface HttpRequest {
@@ -213,12 +213,12 @@ export function startRequest(options: HttpRequest & { peer: string }) {
       })
     }
     const caSetting = CA_SETTINGS[errorCode]
-    const next = caSetting && explainNetworkError(code, caSetting)?.next
+    const advice = caSetting ? explainNetworkError(code, caSetting) : undefined
     // If all addresses of a host fail, the error has only a code.
     return new HoldfastError(errorCode, `Cannot connect to ${peer}${detail}: ${messageOf(reason) || code}`, {
       object: peer,
       cause,
-      next,
+      ...toErrorOptions(advice),
     })
   }
   return { signal: AbortSignal.any([options.signal, timeout].filter((signal) => signal !== undefined)), toError }

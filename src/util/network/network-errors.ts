@@ -7,6 +7,10 @@ export interface ConnectionAdvice {
   isPermanent?: boolean
 }
 
+/** Returns the options of a connection error. A refused certificate is marked, so that no scheduled run waits for it. */
+export const toErrorOptions = (advice: ConnectionAdvice | undefined) =>
+  advice && { next: advice.next, ...(advice.isPermanent && { details: { isOutage: false } }) }
+
 /**
  * Returns the advice for an error code of Node, such as `ENOTFOUND`, or undefined if the code does not show the cause.
  *

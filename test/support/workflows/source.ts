@@ -39,6 +39,7 @@ export function sourceFakes(own: Fakes = {}): Fakes {
       warnings: [],
     }),
     publish: async () => ({ id: POINT }),
+    wakeWaitingRuns: async () => undefined,
     discard: async () => undefined,
     discardBackup: async () => undefined,
     resolvePoint: async () => ({ id: POINT }),

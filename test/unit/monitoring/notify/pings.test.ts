@@ -1,6 +1,7 @@
 import { describe, expect, it } from 'vitest'
 import { planPings } from '../../../../src/monitoring/notify/pings.ts'
 import type { RunListing } from '../../../../src/temporal/runs/describe.ts'
+import { createFailure } from '../../../../src/temporal/runs/plain-failure.ts'
 import { configOf, minutesLater, overviewOf, runOf, well } from '../../../support/notifications.ts'
 
 const config = configOf(
@@ -24,6 +25,17 @@ describe('monitoring pings', () => {
     expect([look([running('b'), ended('a')]), look([running('b'), ended('a')])]).toEqual([['start'], []])
     expect([look([ended('b', { outcome: 'failed' }), ended('a')])]).toEqual([['fail']])
     expect(look([ended('c'), ended('b')], [{ ...well, failed: ['p2'] }])).toEqual(['fail'])
+  })
+
+  it('report an outage once, and then the success of a later attempt of the same run', () => {
+    const interrupted = ended('a', { outcome: 'failed', failure: createFailure('SOURCE_UNREACHABLE', 'refused') })
+    let pinged: Record<string, string> = {}
+    const signals = [[interrupted], [interrupted], [ended('a')]].map((runs) => {
+      const [due] = planPings(overviewOf({ runs }), config, { pinged, since: minutesLater(-60) })
+      if (due) pinged = { orders: due.state }
+      return due?.signal
+    })
+    expect(signals).toEqual(['fail', undefined, 'success'])
   })
 
   it('are not sent for backups that were cancelled or ended before monitoring began', () => {
