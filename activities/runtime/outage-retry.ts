@@ -28,9 +28,9 @@ export function createOutageRetryActivities(services: Pick<Services, 'client' | 
       source?: string
     }): Promise<{ deadline?: string; obstacle?: string }> {
       const schedule = await services.client.schedule.getHandle(scheduleId).describe().catch(ignoreMissingSchedule)
-      // A schedule that was created again does not know the run, and would start another one next to it.
-      if (!schedule?.info.runningActions.some(({ workflow }) => workflow.workflowId === workflowId))
-        return { obstacle: `the schedule ${scheduleId} was deleted, or does not wait for this run` }
+      // Only the latest run waits. A trigger can start a second run, and so can a schedule that was created again.
+      if (schedule?.info.recentActions.at(-1)?.action.workflow.workflowId !== workflowId)
+        return { obstacle: `the schedule ${scheduleId} was deleted, or has started a later run` }
       if (schedule.state.paused) return { obstacle: `the schedule ${scheduleId} is paused` }
       const [nextRun] = schedule.info.nextActionTimes
       if (!nextRun) return { obstacle: `the schedule ${scheduleId} has ended` }

@@ -44,7 +44,8 @@ afterAll(async () => {
   await rm(dir, { recursive: true, force: true })
 })
 
-const POLL = { timeoutMs: 60_000, everyMs: 100 }
+/** Shorter than the first pause, so that an expired timer cannot make up for a missing signal. */
+const POLL = { timeoutMs: 25_000, everyMs: 100 }
 const play = (fakes: Fakes, act: () => Promise<void>) =>
   stage.play(
     sourceFakes({
@@ -80,7 +81,7 @@ async function trigger(name: string) {
     },
     { ...POLL, label: 'an idle schedule' },
   )
-  await schedule.trigger()
+  await schedule.trigger('SKIP')
   const find = async () => (await schedule.describe()).info.recentActions[before.recentActions.length]
   const { action } = await until(find, { ...POLL, label: 'the scheduled run' })
   return stage.client.workflow.getHandle(action.workflow.workflowId)
