@@ -43,7 +43,15 @@ test('publishes the recovery point after the dump, and writes an audit record la
       storedBytes: 400,
       warnings: [],
     })
-    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'publish', 'planRetention', 'writeAuditRecord'])
+    expect(steps()).toEqual([
+      'reserveId',
+      'preflight',
+      'dump',
+      'publish',
+      'wakeWaitingRuns',
+      'planRetention',
+      'writeAuditRecord',
+    ])
     expect(await outcomeOf(run)).toBe('success')
     expect((await run.describe()).memo?.['steps']).toEqual((await run.query(viewQuery)).steps)
   })
@@ -52,7 +60,7 @@ test('publishes the recovery point after the dump, and writes an audit record la
 test('starts no retention run if nothing is due, unless a verification may have changed the plan', async () => {
   await stage.play(sourceFakes({ publish: async () => ({ id: POINT, isRetentionDue: false }) }), async () => {
     await (await start({})).result()
-    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'publish', 'writeAuditRecord'])
+    expect(steps()).toEqual(['reserveId', 'preflight', 'dump', 'publish', 'wakeWaitingRuns', 'writeAuditRecord'])
     await (await start({ verify: 'full' })).result()
     expect(steps()).toContain('planRetention')
   })

@@ -1,10 +1,10 @@
 /** Finds and wakes the scheduled runs that wait for the end of an outage. */
 import type { Client, WorkflowExecutionInfo } from '@temporalio/client'
-import { ATTEMPT_MEMO_KEY, type InterruptedAttempt, RETRY_PHASE, retryNowSignal } from '../../contract/outage-retry.ts'
-import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
+import { ATTEMPT_MEMO_KEY, type InterruptedAttempt, retryNowSignal } from '../../contract/outage-retry.ts'
 import { ignoreMissingWorkflow } from '../group-watch.ts'
 
-const WAITING_QUERY = `ExecutionStatus = 'Running' AND ${SEARCH_ATTRIBUTES.phase.name} = '${RETRY_PHASE}'`
+/** Uses no custom search attribute, because `apply` may not have registered them yet. */
+const OPEN_RUNS_QUERY = `ExecutionStatus = 'Running' AND WorkflowType IN ('backup', 'backupSet', 'verifyRestore', 'replicate')`
 
 /** Returns the last attempt of a run that an outage has interrupted, if any. */
 export const readInterruptedAttempt = ({ memo }: Pick<WorkflowExecutionInfo, 'memo'>) =>
@@ -19,7 +19,7 @@ export async function endRetryPauses(
   { workflow }: Client,
   isSelected: (scheduleId: string, code: string) => boolean,
 ): Promise<void> {
-  for (const run of await Array.fromAsync(workflow.list({ query: WAITING_QUERY }))) {
+  for (const run of await Array.fromAsync(workflow.list({ query: OPEN_RUNS_QUERY }))) {
     const attempt = readInterruptedAttempt(run)
     const scheduleId = String(run.searchAttributes['TemporalScheduledById']?.[0])
     if (attempt?.runId === run.runId && isSelected(scheduleId, attempt.failure.code))
