@@ -140,7 +140,7 @@ test('creates, uploads and removes an engine snapshot in separate activities', a
   await stage.play(fakes, async () => {
     expect(await (await start({})).result()).toMatchObject({ outcome: 'success', storedBytes: 400 })
     const own = ['snapshot', 'upload', 'publish', 'removeSnapshot']
-    expect(steps()).toEqual(['reserveId', 'preflight', ...own, 'planRetention', 'writeAuditRecord'])
+    expect(steps()).toEqual(['reserveId', 'preflight', ...own, 'wakeWaitingRuns', 'planRetention', 'writeAuditRecord'])
     expect(uploaded).toEqual([
       { source: 'orders', id: POINT, kind: 'manual', estimateBytes: 1000, snapshot: { name: 'left' } },
     ])

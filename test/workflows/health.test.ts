@@ -112,6 +112,7 @@ test('status exits with 3 after a failed backup, until a backup succeeds', async
 test('a scheduled backup that waits for the end of an outage is reported with its cause and its next attempt', async () => {
   const config = await loadConfig(file)
   const { client } = stage
+  await reconcileSchedules(client, config, { dryRun: false })
   const { detectIncidents } = createNotifyActivities({ ...services, config, client } as unknown as Services)
   const refused = ApplicationFailure.create({ type: 'SOURCE_UNREACHABLE', message: 'refused', nextRetryDelay: 1 })
   const fakes = sourceFakes({ checkBackupWindow: async () => ({}), ...createOutageRetryActivities({ client, config }) })
