@@ -37,6 +37,7 @@ sources:
     schedules:
       full: { calendar: "daily 02:00", keepWithin: 30d }
     pitrWindow: 30d
+    applications: [mind-api] # stopped during a restore in place
     barrier: true # so that a verification compares every row
     verify:
       read: weekly
