@@ -5,7 +5,7 @@ import { isDropped } from '../config/discovery/server-sources.ts'
 import type { WorkflowInput } from '../contract/inputs.ts'
 import { CONTROL_QUEUE } from '../contract/queues-and-roles.ts'
 import type { BackupResult } from '../contract/results.ts'
-import { formatBytes, plural } from '../core/format.ts'
+import { formatBytes, formatTruncatedList, plural } from '../core/format.ts'
 import { omissionWarnings } from '../core/points/omissions.ts'
 import { getWindowState, parseWindows } from '../core/time/time-windows.ts'
 import { formatWarning } from '../core/warnings.ts'
@@ -14,6 +14,9 @@ import { isRunOpen } from './runs/control.ts'
 import { toFailure } from './runs/convert-failure.ts'
 
 const CONCURRENCY = 2
+
+/** `problem` is a backup that has failed, is not verified or is incomplete. `skipped` is a source without a backup. */
+type FirstBackupOutcome = 'verified' | 'warnings' | 'problem' | 'skipped'
 
 export interface FirstBackupOptions {
   client: Client
@@ -34,22 +37,25 @@ export function createFirstBackupQueue(options: FirstBackupOptions): (sources?: 
   const { getConfig, report, signal } = options
   const slots = createSemaphore(CONCURRENCY)
   const queued = new Set<string>()
-  // For each backup that has ended since the queue was last empty: true if it is verified and complete.
-  const outcomes: boolean[] = []
+  // The backups that have ended since the queue was last empty.
+  const outcomes: FirstBackupOutcome[] = []
+  const skipped: string[] = []
   const enqueue = async (source: string) => {
     queued.add(source)
     try {
-      const isVerified = await slots.run(() =>
-        options.client.withAbortSignal(signal, () => backUpIfNew(source, options)),
-      )
-      if (typeof isVerified === 'boolean') outcomes.push(isVerified)
+      const outcome = await slots.run(() => options.client.withAbortSignal(signal, () => backUpIfNew(source, options)))
+      if (outcome === 'skipped') skipped.push(source)
+      else if (outcome) outcomes.push(outcome)
     } catch (error) {
-      outcomes.push(false)
+      outcomes.push('problem')
       const { message, next } = toFailure(error)
       if (!signal.aborted) report(`${source}: cannot take the first backup: ${message}\n  next: ${next}`)
     } finally {
       queued.delete(source)
-      if (queued.size === 0 && outcomes.length > 0 && !signal.aborted) report(summarize(outcomes.splice(0)))
+      if (queued.size === 0) {
+        const [ended, names] = [outcomes.splice(0), [...new Set(skipped.splice(0))]]
+        if (ended.length > 0 && !signal.aborted) report(summarize(ended, names))
+      }
     }
   }
   return (sources = Object.keys(getConfig().sources)) => {
@@ -57,29 +63,37 @@ export function createFirstBackupQueue(options: FirstBackupOptions): (sources?: 
   }
 }
 
-function summarize(outcomes: readonly boolean[]): string {
-  const problems = outcomes.filter((isVerified) => !isVerified).length
-  const sources = plural(outcomes.length, 'source')
-  if (problems === 0) return `The first backups are done: ${sources} backed up and verified`
-  return `The first backups have ended, with a problem in ${problems} of ${sources}\n  next: holdfast status`
+function summarize(outcomes: readonly FirstBackupOutcome[], skipped: readonly string[]): string {
+  const count = (wanted: FirstBackupOutcome) => outcomes.filter((outcome) => outcome === wanted).length
+  const sources = plural(outcomes.length + skipped.length, 'source')
+  const withWarnings = count('warnings') > 0 ? `, ${count('warnings')} with warnings` : ''
+  const withoutBackup = skipped.length > 0 ? `. Not backed up yet: ${formatTruncatedList(skipped, ', ')}` : ''
+  if (count('problem') > 0)
+    return `The first backups have ended, with a problem in ${count('problem')} of ${sources}${withoutBackup}\n  next: holdfast status`
+  if (skipped.length > 0)
+    return `The first backups have ended: ${outcomes.length} of ${sources} backed up and verified${withWarnings}${withoutBackup}`
+  return `The first backups are done: ${sources} backed up and verified${withWarnings}`
 }
 
-/** Returns true if the backup is verified and complete, false if it is not, and nothing if no backup was taken. */
+/** Returns undefined if the source needs no first backup. */
 async function backUpIfNew(
   source: string,
   { client, getConfig, hasRecoveryPoint, report, signal }: FirstBackupOptions,
-) {
+): Promise<FirstBackupOutcome | undefined> {
   const settings = getConfig().sources[source]
   if (!settings || isDropped(getConfig(), source) || signal.aborted) return
-  if (settings.awaitingRecovery)
-    return report(`${source}: not backed up until you remove awaitingRecovery from its configuration`)
+  const skip = (reason: string) => {
+    report(`${source}: ${reason}`)
+    return 'skipped' as const
+  }
+  if (settings.awaitingRecovery) return skip('not backed up until you remove awaitingRecovery from its configuration')
   const workflowId = `backup/${source}/first`
   // Check the run before the repository. In the opposite order, a run that finishes between the checks would be
   // repeated.
   if (!(await isRunOpen(client, workflowId))) {
     if (await hasRecoveryPoint(source)) return
     if (settings.windows && !getWindowState(parseWindows(settings.windows), new Date()).open)
-      return report(`${source}: its backup window is closed, so its schedule will take the first backup`)
+      return skip('its backup window is closed, so its schedule will take the first backup')
     const input: WorkflowInput<'backup'> = {
       source,
       kind: 'initial',
@@ -108,5 +122,6 @@ async function backUpIfNew(
       ...[...warnings, ...missing].map(formatWarning),
     ].join('\n  warning: '),
   )
-  return verification?.ok === true && isComplete
+  if (!verification?.ok || !isComplete) return 'problem'
+  return warnings.length > 0 ? 'warnings' : 'verified'
 }

@@ -2,9 +2,9 @@
 import type { OptionValues } from 'commander'
 import { getSourceConfig } from '../../config/lookup.ts'
 import { VERIFICATION_DEPTHS } from '../../contract/queues-and-roles.ts'
-import type { BackupResult, BackupSetResult, MigrationResult, VerificationResult } from '../../contract/results.ts'
+import type { BackupSetResult, MigrationResult, VerificationResult, WorkflowResult } from '../../contract/results.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { plural } from '../../core/format.ts'
+import { formatTruncatedList, plural } from '../../core/format.ts'
 import type { PointSummary, VerificationDepth } from '../../core/records/schemas.ts'
 import { isRestoreDepth } from '../../core/points/verification-depths.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
@@ -119,7 +119,7 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
   if (sources.length === 0)
     throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
   validateWorkflowInput('backup', { ...options, source: sources[0] })
-  const backups: BackupResult[] = []
+  const backups: WorkflowResult<'backup'>[] = []
   const failed: (Failure & { source: string })[] = []
   for (const source of sources) {
     try {
@@ -131,6 +131,8 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
       failed.push({ ...failure, source })
     }
   }
+  const degraded = backups.filter(({ outcome }) => outcome === 'degraded').map(({ source }) => source)
+  const remark = degraded.length > 0 ? `; degraded: ${formatTruncatedList(degraded, ', ')}` : ''
   context.output.result({ backups, failed }, [
     ...backups.flatMap((backup) => [
       `${backup.source}:`,
@@ -140,7 +142,7 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
       `${source}: FAILED: ${code}: ${message}`,
       `  next: ${next}`,
     ]),
-    `Backed up ${backups.length} of ${plural(sources.length, 'source')}`,
+    `Backed up ${backups.length} of ${plural(sources.length, 'source')}${remark}`,
   ])
   return failed[0]?.exitCode ?? EXIT.ok
 }
