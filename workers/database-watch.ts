@@ -15,8 +15,13 @@ import { openServices } from './services.ts'
  */
 export async function runDiscovery(client: Client, previous: Config, isReadDue = true): Promise<Config> {
   const services = openServices({ ...previous, sources: listWrittenSources(previous) })
-  const { config, problems } = await discoverDatabases(previous, services, isReadDue).finally(services.close)
+  const { config, problems, outages } = await discoverDatabases(previous, services, isReadDue).finally(services.close)
+
+  // The cause is set before the failure and cleared after it, so that no check sees an outage without its cause.
+  const isOutage = problems.length > 0 && problems.length === Object.keys(outages).length
+  if (isOutage) await reportProblem(client, 'discoveryOutages', JSON.stringify(outages))
   await reportProblem(client, 'discoveryFailed', redact(problems.join('; ')))
+  if (!isOutage) await reportProblem(client, 'discoveryOutages', '')
   return config
 }
 

@@ -11,6 +11,7 @@ import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
 import type { ServerProblem } from '../../src/contract/server-problems.ts'
 import type { StreamedPosition, WalStream, WalStreamState } from '../../src/contract/wal-stream.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
+import { findOutageCause } from '../../src/core/outage-causes.ts'
 import { parseLsn } from '../../src/core/wal/lsns.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 import { createStoredPointLister } from '../../src/monitoring/status/recovery-windows.ts'
@@ -51,8 +52,9 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
     /** Streams until it is cancelled, and connects again after every failure. */
     async receiveWal(stream: WalStream): Promise<void> {
       const activity = Context.current()
-      const { activeAt, position, failure, serverProblems } = (activity.info.heartbeatDetails ?? {}) as WalStreamState
-      const state: WalStreamState = { activeAt, position, failure, serverProblems }
+      const { activeAt, position, failure, outageCause, serverProblems } = (activity.info.heartbeatDetails ??
+        {}) as WalStreamState
+      const state: WalStreamState = { activeAt, position, failure, outageCause, serverProblems }
       const publish = (change: WalStreamState) => {
         for (const key of ['failure', 'slotWarning'] as const)
           if (change[key] && !state[key]) activity.log.warn(`WAL streaming of ${stream.source}: ${change[key]}`)
@@ -72,7 +74,12 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         if (stored.lsn === state.position?.lsn && !stored.completeAt) return
         if (stored.completeAt) patience.stallMs = STALL_MS.first
         const { completeAt = state.position?.completeAt } = stored
-        publish({ activeAt: new Date().toISOString(), position: { ...stored, completeAt }, failure: undefined })
+        publish({
+          activeAt: new Date().toISOString(),
+          position: { ...stored, completeAt },
+          failure: undefined,
+          outageCause: undefined,
+        })
         ensureBaseBackup(stored)
       }
       const onSlotChecked = (warning: string | undefined) => publish({ slotWarning: warning && redact(warning) })
@@ -82,7 +89,7 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
       const leaveIfOtherServer = async (services: Services) => {
         if (!(await hasUnappliedServer(services, stream.source))) return
         const failure = `the worker on ${hostname()} has another server for ${stream.source} than the applied configuration (${SAME_CONFIG_ADVICE})`
-        publish({ failure })
+        publish({ failure, outageCause: undefined })
         ended.abort()
       }
       void watchServer(getServices, stream, signal, leaveIfOtherServer, (found) => publish({ serverProblems: found }))
@@ -100,7 +107,9 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
         } catch (error) {
           const isPermanent = error instanceof HoldfastError && !error.retryable
           if (isPermanent) pauseMs = RETRY_MS.permanent
-          if (!isObsolete()) publish({ failure: redact(messageOf(error) + (isPermanent ? ` (${error.next})` : '')) })
+          const failure = redact(messageOf(error) + (isPermanent ? ` (${error.next})` : ''))
+          const outageCause = error instanceof HoldfastError ? findOutageCause(error) : undefined
+          if (!isObsolete()) publish({ failure, outageCause })
         }
         if (!isObsolete()) await delay(pauseMs, undefined, { signal }).catch(() => {})
       }

@@ -1,27 +1,14 @@
 /** Proposes the setting `walSource`, which links the source of a database's dumps to the source that has its WAL. */
 import { getTraits } from '../drivers/registry.ts'
-import { resolveConnection } from '../postgres/connection/configured-connection.ts'
-import { splitServers } from '../postgres/connection/connection-parameters.ts'
-import { parseConnection } from '../postgres/connection/conninfo.ts'
-import { isLoopbackOrSocket } from '../util/network/local-address.ts'
 import { getDatabaseOverrides } from './discovery/server-sources.ts'
 import type { Config, SourceConfig } from './schema.ts'
+import { locateServer } from './server-address.ts'
 
 /** Returns the sources that a source without `walSource` could name there. Empty for any other source. */
 export function listWalSourceCandidates({ sources }: Config, name: string): string[] {
   const { canUseServerWal, walSource } = sources[name] ? getTraits(sources[name]) : {}
   if (!canUseServerWal || walSource !== undefined) return []
   return Object.entries(sources).flatMap(([candidate, settings]) => (getTraits(settings).archivesWal ? candidate : []))
-}
-
-/** All loopback addresses and sockets of one host count as the same address. */
-async function locateServer(source: SourceConfig): Promise<string> {
-  const traits = getTraits(source)
-  const params = parseConnection(await resolveConnection(traits))
-  const servers = splitServers(params).map(({ hostaddr = '', host = hostaddr, port = '5432' }) =>
-    [isLoopbackOrSocket(host) ? `@${params['holdfast_ssh'] ?? source.host}` : host.toLowerCase(), port].join(':'),
-  )
-  return traits.group ?? [...servers.sort(), params['holdfast_ssh']].join()
 }
 
 /**

@@ -79,6 +79,16 @@ export interface IncidentText {
   owner?: string
 }
 
+/** What the incident of a server or repository remembers from one check to the next. */
+export interface OutageState {
+  /** When the outage was last seen to affect each source (ISO 8601). */
+  affectedAt: Record<string, string>
+  /** The kinds of failure that were seen so far, in their order. Each new kind causes one update message. */
+  symptoms: string[]
+  /** The workflow IDs of the runs that have failed because of the outage, and are still reported. */
+  runs: string[]
+}
+
 /** One occurrence of an incident, from its first message to its last. */
 export interface IncidentThread {
   /**
@@ -109,6 +119,8 @@ export interface IncidentThread {
    * succeeded yet.
    */
   delivered: Record<string, string>
+  /** Set if several sources can share the incident. */
+  outage?: OutageState
 }
 
 /** One notification for one channel. */

@@ -1,4 +1,5 @@
 /** The input, signal and heartbeat of the workflow that streams the WAL of a source. */
+import type { OutageCause } from '../core/outage-causes.ts'
 import type { ServerProblem } from './server-problems.ts'
 
 export const STREAM_WAL = 'streamWal'
@@ -36,6 +37,8 @@ export interface WalStreamState {
   position?: StreamedPosition
   /** The error that ended the last connection. */
   failure?: string
+  /** Set if the server or the repository has caused `failure`. */
+  outageCause?: OutageCause
   slotWarning?: string
   /** The last answer of the server. */
   serverProblems?: ServerProblem[]

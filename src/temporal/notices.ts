@@ -23,6 +23,8 @@ export interface Notices {
   stateDiskLow?: string
   /** Explains why a control worker cannot look for the new databases of a server source. */
   discoveryFailed?: string
+  /** Set if only outages have caused `discoveryFailed`: a JSON object with the `OutageKind` of each server source. */
+  discoveryOutages?: string
   /** Explains why a control worker cannot use the idle one of two Temporal servers. */
   standbyUnreachable?: string
 }
@@ -42,6 +44,7 @@ const NOTICE_NAMES = [
   'variablesIgnored',
   'stateDiskLow',
   'discoveryFailed',
+  'discoveryOutages',
   'standbyUnreachable',
 ] as const satisfies (keyof Notices)[]
 

@@ -85,7 +85,9 @@ export async function terminateWalStreams({ workflow }: Client): Promise<void> {
 }
 
 /** The position of a stream, and the reason why its WAL does not reach the repository, or soon may not. */
-export type StreamHealth = Pick<WalStreamState, 'position' | 'failure' | 'serverProblems'> & { isStopped?: boolean }
+export type StreamHealth = Pick<WalStreamState, 'position' | 'failure' | 'outageCause' | 'serverProblems'> & {
+  isStopped?: boolean
+}
 
 /** Reads the receiver's last heartbeat. Throws if Temporal cannot be reached. */
 export async function readStreamHealth(client: Client, stream: WalStream): Promise<StreamHealth> {
@@ -123,5 +125,11 @@ export function assessStream(state: WalStreamState, startedAt: string, now: numb
       next: 'if it does not catch up, check the speed of the connection to the repository',
     })
   const reason = [...problems, slotWarning].filter(Boolean).join('; ') || undefined
-  return { position, isStopped, failure: reason, serverProblems }
+  return {
+    position,
+    isStopped,
+    failure: reason,
+    outageCause: isStopped ? state.outageCause : undefined,
+    serverProblems,
+  }
 }

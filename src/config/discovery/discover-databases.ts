@@ -12,7 +12,8 @@ import {
   listInventoryRepositories,
   listOrdinarySources,
 } from './server-sources.ts'
-import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { findOutageCause, type OutageKind } from '../../core/outage-causes.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
@@ -44,15 +45,16 @@ interface DiscoveryServices {
  *
  * @param isReadDue - If false, the repositories are used only if a server differs from its known inventory.
  * @returns The current configuration, which is `previous` itself if nothing has changed, and a message for each server
- *   that was not checked.
+ *   that was not checked. `outages` has the server sources among them whose server or repository is unavailable.
  */
 export async function discoverDatabases(
   previous: Config,
   services: DiscoveryServices,
   isReadDue = true,
-): Promise<{ config: Config; problems: string[] }> {
+): Promise<{ config: Config; problems: string[]; outages: Record<string, OutageKind> }> {
   let config = isReadDue ? await loadInventories(previous) : previous
   const problems: string[] = []
+  const outages: Record<string, OutageKind> = {}
   for (const [name, server] of config.serverSources ?? []) {
     // After a total loss, the server's databases are not back yet.
     if (server.settings.awaitingRecovery) continue
@@ -63,9 +65,11 @@ export async function discoverDatabases(
     } catch (error) {
       if (hasErrorCode(error, 'BUSY')) config = await loadInventories(config)
       else problems.push(`${name}: ${messageOf(error)}`)
+      const cause = error instanceof HoldfastError ? findOutageCause(error) : undefined
+      if (cause?.kind && cause.isCertain) outages[name] = cause.kind
     }
   }
-  return { config, problems }
+  return { config, problems, outages }
 }
 
 /**
@@ -129,7 +133,7 @@ async function planInventory(
   server: ServerSource,
 ): Promise<InventoryEntry[]> {
   const { settings, inventory, problem } = server
-  if (problem !== undefined) throw new Error(problem)
+  if (problem !== undefined) throw errors.storeUnreachable(problem, { object: name })
   const known = inventory?.databases ?? []
   const connection = await services.liveConnection(name)
   if (inventory && isResting(connection)) return known

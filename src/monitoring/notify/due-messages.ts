@@ -26,12 +26,17 @@ import {
   waitingIncidents,
 } from './incidents.ts'
 import type { Overview } from '../status/health.ts'
+import { outageIncident } from './outage-incidents.ts'
+import { type FailureCauses, findOutages } from './outages.ts'
 import { planPings } from './pings.ts'
 
 interface NotificationInput {
   overview: Overview
   reasons: RunSummaries
+  causes?: FailureCauses
 }
+
+const NO_CAUSES: FailureCauses = { runs: new Map(), streams: new Map(), servers: new Map() }
 
 /**
  * Returns the notifications and monitoring pings that are due, and the state to pass to the next call. An incident that
@@ -40,7 +45,7 @@ interface NotificationInput {
  * @param previous - The state from the previous call. Undefined on the first call.
  */
 export function planNotifications(
-  { overview, reasons }: NotificationInput,
+  { overview, reasons, causes = NO_CAUSES }: NotificationInput,
   config: Config,
   previous?: NotifyState,
 ): PendingNotifications {
@@ -49,14 +54,33 @@ export function planNotifications(
   const { notifications } = config
   const last = previous ?? { since: at, threads: [], ended: {}, pinged: {}, deliveryFailures: [] }
   const known = { ...overview, sources: overview.sources.filter(({ isUnknown }) => !isUnknown) }
+
+  // Problems with the same server or repository as their cause share one incident.
+  const open = indexOpenThreads(last.threads)
+  const { outages, unrelated } = findOutages(overview, config, causes, open)
+  const shared = outages.map((outage) => outageIncident(outage, overview, config, reasons))
+  const separate = healthIncidents({ ...overview, reasons: unrelated }, config, reasons)
   const incidents = [
     ...waitingIncidents(known),
     ...groupIncidents(known, config, reasons),
-    ...healthIncidents(overview, config, reasons),
+    ...shared,
+    // The warning limit of a repository can wait until its outage is over.
+    ...separate.filter(({ id }) => !outages.some((outage) => outage.id === id)),
     ...runIncidents(known, reasons),
     ...channelIncidents(last.deliveryFailures, Object.keys(notifications.channels)),
   ]
+
   const unknown = new Set(overview.sources.flatMap(({ source, isUnknown }) => (isUnknown ? [`source/${source}`] : [])))
+  for (const { id, outage } of open.values())
+    if (
+      Object.keys(outage?.affectedAt ?? {}).some(
+        (source) => id.startsWith('server/') && unknown.has(`source/${source}`),
+      )
+    )
+      unknown.add(id)
+  // A source whose announced problem is now part of an outage has not recovered.
+  for (const id of shared.flatMap(({ replaces = [] }) => replaces))
+    if (Object.keys(open.get(id)?.delivered ?? {}).length > 0) unknown.add(id)
   for (const repository of Object.keys(overview.unreachable)) unknown.add(`loss/${repository}`)
   for (const { group, observed, isUnobserved } of overview.groups) {
     if (isUnobserved || observed?.noPrimarySince) unknown.add(`primary/${group}`).add(`fence/${group}`)
@@ -92,6 +116,9 @@ const isEndDelivered = (delivered: IncidentThread['delivered']): boolean =>
   Object.values(delivered).every((state) => state === ENDED)
 const ageMs = (since: string, at: string): number => Date.parse(at) - Date.parse(since)
 
+const indexOpenThreads = (threads: readonly IncidentThread[]): Map<string, IncidentThread> =>
+  new Map(threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread]] : [])))
+
 /**
  * Opens, updates and closes message threads to match the current incidents. A thread tracks the notifications about one
  * incident.
@@ -102,9 +129,7 @@ export function updateThreads(
   config: NotificationsConfig,
 ): Pick<NotifyState, 'threads' | 'ended'> {
   const { at, incidents, isUnknown } = now
-  const open = new Map(
-    before.threads.flatMap((thread) => (thread.endedAt === undefined ? [[thread.id, thread] as const] : [])),
-  )
+  const open = indexOpenThreads(before.threads)
   const activeIds = new Set(incidents.map(({ id }) => id))
   const past = before.threads.filter(
     ({ endedAt, delivered }) =>
@@ -119,7 +144,9 @@ export function updateThreads(
     ...incidents.flatMap((incident) => {
       const thread = open.get(incident.id)
       if (incident.endedAt === undefined)
-        return thread ? updateThread(thread, incident, at, config) : openThread(incident, at, config)
+        return thread
+          ? updateThread(thread, incident, at, config)
+          : continueDelay(openThread(incident, at, config), incident, open)
       if (thread) return { ...updateThread(thread, incident, at, config), endedAt: at }
       const isUnreported = !incident.isQuiet && incident.endedAt > (before.ended[incident.id] ?? before.since)
       return isUnreported ? { ...openThread(incident, at, config), endedAt: at } : []
@@ -132,7 +159,7 @@ export function updateThreads(
 }
 
 function openThread(incident: Incident, at: string, config: NotificationsConfig): IncidentThread {
-  const { id, kind, title, text, state, customers, once, isImmediate } = incident
+  const { id, kind, title, text, state, customers, once, isImmediate, outage } = incident
   const key = hash('sha256', `${id} ${at}`).slice(0, 12)
   const thread = {
     id,
@@ -146,19 +173,33 @@ function openThread(incident: Incident, at: string, config: NotificationsConfig)
     openedAt: at,
     since: at,
     delivered: {},
+    outage,
   }
   // The probes have already waited for the lag to pass.
   return isImmediate || (kind === 'lag' && !config.incidents.lag) ? { ...thread, isImmediate: true } : thread
 }
 
+/** An outage that replaces incidents which were not announced yet is announced as early as they would have been. */
+function continueDelay(
+  thread: IncidentThread,
+  { replaces = [] }: Incident,
+  open: ReadonlyMap<string, IncidentThread>,
+): IncidentThread {
+  const waiting = replaces
+    .flatMap((id) => open.get(id) ?? [])
+    .filter(({ severity, delivered }) => severity === thread.severity && Object.keys(delivered).length === 0)
+  const [since = thread.since] = waiting.map(({ since }) => since).sort()
+  return { ...thread, since }
+}
+
 function updateThread(
   thread: IncidentThread,
-  { kind, text, state }: Incident,
+  { kind, text, state, outage }: Incident,
   at: string,
   config: NotificationsConfig,
 ): IncidentThread {
   const severity = getSeverity(config, kind)
-  return { ...thread, text, state, severity, since: severity === thread.severity ? thread.since : at }
+  return { ...thread, text, state, outage, severity, since: severity === thread.severity ? thread.since : at }
 }
 
 /** Returns the closing text for an incident that is no longer observed. */

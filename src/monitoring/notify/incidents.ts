@@ -1,6 +1,6 @@
 /** Derives incidents from the health verdict, failovers, runs and delivery failures. Performs no I/O. */
 import type { Config } from '../../config/schema.ts'
-import type { IncidentKind, IncidentText } from '../../contract/notify.ts'
+import type { IncidentKind, IncidentText, OutageState } from '../../contract/notify.ts'
 import type { RunPhase } from '../../contract/search-attributes.ts'
 import { formatLocalTime, plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
@@ -30,6 +30,9 @@ export interface Incident {
   endedAt?: string
   /** If set, a closing message is sent only if an earlier message announced the incident. */
   isQuiet?: true
+  outage?: OutageState
+  /** The IDs of the incidents that the problems of an outage would have by themselves. */
+  replaces?: string[]
 }
 
 /** Returns the incidents for the latest failover or failback of each group, for operators and for customers. */
@@ -179,7 +182,16 @@ const IMPACT_BY_REASON: Partial<Record<HealthReason['code'], string>> = {
 /** The health problems whose description changes as time passes. Such a change must not trigger a new message. */
 const TIME_DEPENDENT_REASONS: readonly HealthReason['code'][] = ['backupStale', 'dataOutdated', 'streamingBehind']
 
-const incidentId = ({ code, subject }: HealthReason): string => [REASONS[code].topic, subject ?? []].flat().join('/')
+/** Returns the impact of a health problem, unless it is obvious. */
+export const getReasonImpact = ({ code }: HealthReason): string | undefined => IMPACT_BY_REASON[code]
+
+/** Describes a health problem with its details, and with the error of its run from `errors`. */
+export const formatReasonSentence = (reason: HealthReason, errors: RunSummaries): string =>
+  `${[formatReasonTitle(reason), reason.detail ?? [], errors.get(reason.run ?? '') ?? []].flat().join(': ').replace(/\.$/, '')}.`
+
+/** Returns the ID of the incident that a health problem has unless an outage has caused it. */
+export const incidentId = ({ code, subject }: HealthReason): string =>
+  [REASONS[code].topic, subject ?? []].flat().join('/')
 
 /**
  * Groups the health problems into incidents, one per topic and subject. The worst problem of a group determines the
@@ -188,8 +200,6 @@ const incidentId = ({ code, subject }: HealthReason): string => [REASONS[code].t
  * @param errors - Error messages of failed runs, by workflow ID.
  */
 export function healthIncidents({ reasons, sources }: Overview, config: Config, errors: RunSummaries): Incident[] {
-  const formatReasonSentence = (reason: HealthReason) =>
-    `${[formatReasonTitle(reason), reason.detail ?? [], errors.get(reason.run ?? '') ?? []].flat().join(': ').replace(/\.$/, '')}.`
   return [...Map.groupBy(reasons, incidentId)].map(([id, group]) => {
     const [worst] = group as [HealthReason]
     const { code, subject = '', isAboutSource } = worst
@@ -205,7 +215,7 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
       ...(code === 'stateLost' && { isImmediate: true as const }),
       text: {
         summary: [
-          ...group.map(formatReasonSentence),
+          ...group.map((reason) => formatReasonSentence(reason, errors)),
           ...new Set(group.flatMap((reason) => formatNextAttempt(reason) ?? [])),
         ].join(' '),
         impact,
@@ -217,7 +227,9 @@ export function healthIncidents({ reasons, sources }: Overview, config: Config, 
   })
 }
 
-const getReasonState = ({ code, text }: HealthReason): string => (TIME_DEPENDENT_REASONS.includes(code) ? code : text)
+/** Returns the part of an incident's state that stands for one health problem. */
+export const getReasonState = ({ code, text }: HealthReason): string =>
+  TIME_DEPENDENT_REASONS.includes(code) ? code : text
 
 function describeSourceImpact({ verified, points, shrink }: SourceOverview): string {
   // The newest verified recovery point may be a backup of the emptied source.

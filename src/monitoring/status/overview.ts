@@ -282,8 +282,11 @@ function buildDayHistory(points: readonly PointSummary[], runs: readonly RunList
 }
 
 const DAY_STATE_PRECEDENCE: readonly DayState[] = ['none', 'backup', 'verified', 'failed']
-/** Returns the newest finished backup run of a source. `runs` must be sorted newest first. */
+/** Returns the newest finished backup run of a source that was not skipped. `runs` must be sorted newest first. */
 export const findLastBackupRun = (runs: readonly RunListing[], source: string): RunListing | undefined =>
-  runs.find(({ type, subject, endedAt }) => type === 'backup' && subject === source && endedAt !== undefined)
+  runs.find(
+    ({ type, subject, endedAt, outcome }) =>
+      type === 'backup' && subject === source && endedAt !== undefined && outcome !== 'skipped',
+  )
 
 const startOfDay = (at: number): number => new Date(at).setHours(0, 0, 0, 0)

@@ -62,7 +62,7 @@ export function toFailure(error: unknown): Failure {
 }
 
 /** Unwraps Temporal's wrapper errors and returns the original cause. */
-function findRootCause(error: unknown): unknown {
+export function findRootCause(error: unknown): unknown {
   let current = error instanceof WorkflowFailedError && error.cause ? error.cause : error
   const isRoot = () =>
     current instanceof ApplicationFailure || current instanceof HoldfastError || current instanceof CancelledFailure

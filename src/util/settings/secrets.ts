@@ -97,6 +97,9 @@ export function isLiteralSecret(ref: string): boolean {
   return ref.match(REFERENCE) === null
 }
 
+/** Replaces each reference with `mask`, without reading the secret. */
+export const maskReferences = (ref: string, mask: string): string => ref.replace(REFERENCE, mask)
+
 /** Returns the value with `change` applied to the path of each `${file:…}` reference. */
 export const mapFileReferences = (ref: string, change: (path: string) => string): string =>
   ref.replace(REFERENCE, (whole: string, inner: string) => {

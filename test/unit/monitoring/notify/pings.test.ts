@@ -27,6 +27,11 @@ describe('monitoring pings', () => {
     expect(look([ended('c'), ended('b')], [{ ...well, failed: ['p2'] }])).toEqual(['fail'])
   })
 
+  it('do not report a skipped backup as a success', () => {
+    const runs = [ended('a', { outcome: 'skipped' })]
+    expect(planPings(overviewOf({ runs }), config, { pinged: {}, since: minutesLater(-60) })).toEqual([])
+  })
+
   it('report an outage once, and then the success of a later attempt of the same run', () => {
     const interrupted = ended('a', { outcome: 'failed', failure: createFailure('SOURCE_UNREACHABLE', 'refused') })
     let pinged: Record<string, string> = {}
