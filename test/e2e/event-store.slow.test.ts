@@ -130,6 +130,28 @@ describe('a rewind', { timeout: 400_000 }, () => {
   })
 })
 
+describe('other restores', { timeout: 400_000 }, () => {
+  it('reuse no number offline either', async () => {
+    const { id } = await store.backUp()
+    await write(3)
+    const command = `restore nexus ${id} --in-place --offline`
+    const confirmation = /--confirm \S+/.exec((await store.run(command)).text)?.[0]
+    const { code, text } = await store.run(`${command} ${confirmation}`)
+    await write(10)
+    expect([code, store.listReusedNumbers()], text).toEqual([0, []])
+    await store.backUp()
+  })
+
+  it('find a mistake in the WAL, and warn of a copy-back into a lens', async () => {
+    onTestFinished(() => store.site.discardInstances('nexus'))
+    await store.sql('delete from lens_graph.balance where world_id = 2')
+    const { code, text } = await store.run('restore nexus --table lens_graph.balance')
+    expect([code, text]).toEqual([3, expect.stringMatching(/transaction \d+ deleted/)])
+    expect(text).toContain('disagree with its watermarks')
+    await store.run('projection rebuild graph')
+  })
+})
+
 describe('an event that is newer than the last dump', { timeout: 400_000 }, () => {
   it('gets the advice to take a backup if the source has no WAL', async () => {
     await store.backUp('nexus-dumps')
@@ -170,7 +192,9 @@ describe('the backup of the log', { timeout: 400_000 }, () => {
     await store.sql('drop schema lens_graph cascade')
     const { code, text, id } = await store.backUp()
     expect([code, text]).toEqual([3, expect.stringContaining('no table matches lens_graph.*')])
-    expect((await store.run(`restore nexus ${id} --target sequence=${event}`)).text).toContain('lens_rel had processed')
+    expect((await store.run(`restore nexus ${id} --target sequence=${event}`)).text).toContain(
+      'has no tables of lens_graph',
+    )
   })
 
   it('is degraded by a missing outbox, and passes its verification', async () => {

@@ -57,7 +57,7 @@ const createEventStoreDriver = ({ table, outbox, watermarks }: EventsConfig): Dr
   restore: restoreEventStore,
   verify: verifyEventStore,
   inPlace: eventStoreInPlace,
-  pointInTime: { plan: async (_, target, manifests) => planEventRecovery(target, manifests) },
+  pointInTime: { plan: async ({ config }, target, manifests) => planEventRecovery(config.events, target, manifests) },
   importer: createDumpImporter({
     tables: [table, outbox.table, watermarks.table],
     warnings: ['the dump does not record how far its event log is complete, so it can be restored only as a whole'],

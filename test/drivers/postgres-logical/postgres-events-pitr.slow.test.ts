@@ -139,6 +139,13 @@ describe('restoring to an event in a new instance', () => {
     }
   })
 
+  it('prefers a later recovery point to one that lacks a lens', async () => {
+    const older = structuredClone({ ...manifest, id: 'older', createdAt: '2020-01-01T00:00:00Z' })
+    expect(await driver.pointInTime?.plan({ sequence: 20 }, [manifest, older])).toMatchObject({ pointId: 'older' })
+    delete older.content?.tables['lens_sem.embedding']
+    expect(await driver.pointInTime?.plan({ sequence: 20 }, [manifest, older])).toMatchObject({ pointId: manifest.id })
+  })
+
   it('rejects a time target for an event store and a sequence target for other sources', async () => {
     await expect(driver.pointInTime?.plan({ time: '2026-01-01T00:00:00Z' }, [])).rejects.toMatchObject({
       code: 'INPUT_INVALID',

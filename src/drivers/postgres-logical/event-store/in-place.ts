@@ -4,7 +4,7 @@
  */
 import { errors } from '../../../core/errors.ts'
 import { toWarnings, type Warning } from '../../../core/warnings.ts'
-import { queryValue, withClient } from '../../../postgres/connection/client.ts'
+import { type Client, queryValue, withClient } from '../../../postgres/connection/client.ts'
 import { dropLogin, formatLoginName } from '../../../postgres/privileges/temporary-login.ts'
 import type { ConfirmedJob, InPlace, InPlaceCommitResult } from '../../../driver-kit/driver.ts'
 import type { DriverRestoreOptions } from '../../../driver-kit/job.ts'
@@ -129,9 +129,10 @@ async function commitEventStore(job: ConfirmedJob<EventStoreConfig>, oid: string
   const { sequence, server } = job.options
   const isLive = server?.isSource !== false
   let numbering: Awaited<ReturnType<typeof continueNumbering>> = {}
-  const result = await commitDatabase(job, oid, async (live, staging) => {
-    if (isLive) numbering = await continueNumbering(job, live, staging)
-  })
+  const handOver = async (live: Client, staging: string) => {
+    numbering = await continueNumbering(job, live, staging)
+  }
+  const result = await commitDatabase(job, oid, isLive ? handOver : undefined)
 
   const rewound = sequence === undefined ? [] : describeRewind(job.config.events, job.manifest, sequence, { isLive })
   const warnings = [...(result.warnings ?? []), ...toWarnings('dependents', numbering.warning)]

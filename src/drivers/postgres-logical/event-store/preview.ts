@@ -24,7 +24,8 @@ export async function diffEventStore(job: Omit<RestoreJob<EventStoreConfig>, 'di
   const { live, isCopy } = await locateTarget(job)
   const connection = withDatabase(job.connection, live)
   const { sequence } = options
-  const emptied = sequence === undefined ? [] : findLensesAhead(events, manifest, sequence)
+  const emptied =
+    sequence === undefined ? [] : findLensesAhead(events, manifest, sequence).filter(({ isMissing }) => !isMissing)
 
   // The row counts of the backup say nothing about the tables that the rewind changes afterwards.
   const rewound = sequence === undefined ? [] : [events.table, events.outbox.table]

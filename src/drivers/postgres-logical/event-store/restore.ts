@@ -88,19 +88,24 @@ function requireTargetSequence(target: ReplayStopTarget): number {
   )
 }
 
+const hasLens = ({ content }: Manifest, { patterns }: Lens): boolean =>
+  Object.keys(content?.tables ?? {}).some((table) => matchesTable(patterns, table))
+
 /**
  * Selects the backup for recovering an event store to a given event number: the oldest backup that has every event up
  * to that number. The recovery deletes later events, but cannot undo later changes to ordinary tables. The oldest
- * backup has the fewest such changes.
+ * backup has the fewest such changes. A backup that lacks a lens is used only if no other has the event.
  *
  * @throws TARGET_OUT_OF_RANGE if no recovery point covers the event.
  */
-export function planEventRecovery(target: ReplayStopTarget, manifests: readonly Manifest[]) {
+export function planEventRecovery(events: EventsConfig, target: ReplayStopTarget, manifests: readonly Manifest[]) {
   const sequence = requireTargetSequence(target)
   const points = manifests
     .filter(hasRecordedLog)
     .toSorted((a, b) => Date.parse(getHistoryTime(a)) - Date.parse(getHistoryTime(b)))
-  const selected = points.find((manifest) => findLogShortfall(manifest, sequence) === undefined)
+  const withEvent = points.filter((manifest) => findLogShortfall(manifest, sequence) === undefined)
+  const hasAllLenses = (manifest: Manifest) => listLenses(events).every((lens) => hasLens(manifest, lens))
+  const selected = withEvent.find(hasAllLenses) ?? withEvent[0]
   if (selected) return { label: selected.id, timeline: 1, pointId: selected.id }
 
   const newest = points.at(-1)
@@ -147,7 +152,7 @@ export function requireRewindable(events: EventsConfig, manifest: Manifest, sequ
 /**
  * Returns the lenses that a rewind to the event number `sequence` empties: those that may have the effects of later
  * events, and those that share a projector with them. `position` is the last event that a lens has processed, if
- * recorded.
+ * recorded. `isMissing` is true if the recovery point has none of its tables, so that only its watermarks are reset.
  */
 export function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: number) {
   const tables = Object.entries(manifest.content?.tables ?? {})
@@ -161,7 +166,11 @@ export function findLensesAhead(events: EventsConfig, manifest: Manifest, sequen
     const hasRows = () => tables.some(([name, { rows }]) => rows > 0 && matchesTable(lens.patterns, name))
     return position === undefined ? hasRows() : position > BigInt(sequence)
   })
-  return addSharingLenses(events, ahead).map((lens) => ({ ...lens, position: findPosition(lens) }))
+  return addSharingLenses(events, ahead).map((lens) => ({
+    ...lens,
+    position: findPosition(lens),
+    isMissing: !hasLens(manifest, lens),
+  }))
 }
 
 /**
@@ -264,10 +273,13 @@ export function describeRewind(
   }
   return [
     ...findLensesAhead(events, manifest, sequence).map((lens) => {
+      const reset = `the watermark of ${lens.projectors.join(' and ')} is 0`
+      if (lens.isMissing)
+        return `${manifest.id} has no tables of ${lens.name}, and ${reset}. Create them before the projector starts`
       const rebuild = isLive
         ? (formatRebuildCommands(events, [lens]) ?? 'run its projector')
         : 'run a separate projector against this copy of the database'
-      return `${lens.name} ${describeCause(lens.position)}, so it was emptied, and the watermark of ${lens.projectors.join(' and ')} is 0. To rebuild it: ${rebuild}`
+      return `${lens.name} ${describeCause(lens.position)}, so it was emptied, and ${reset}. To rebuild it: ${rebuild}`
     }),
     ...others.map(
       (projector) =>
