@@ -1,6 +1,8 @@
 /** Previews and copies tables from a restored instance back into the live database. */
 import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
+import { findEventsConfig } from '../../src/config/lookup.ts'
+import { warnOfDerivedTables } from '../../src/postgres/event-store/derived-tables.ts'
 import { isPostgres, type SourceConfig } from '../../src/config/schema.ts'
 import type { Preview } from '../../src/contract/decisions.ts'
 import type { CopyBackInput } from '../../src/contract/inputs.ts'
@@ -100,6 +102,8 @@ export function createCopyBackActivities(services: Services) {
           xid: walSource === undefined ? undefined : await readReceiptXid(receipt),
           undone: undo && where === undefined ? { xid: undo.xid, columns: revert?.columns } : undefined,
         })
+        const events = findEventsConfig(services.config, source)
+        if (events) warnings.push(...warnOfDerivedTables(events, source, repaired))
         const unknownAfter = undo || changed.length === 0 ? undefined : scope.dataTime
         return {
           source,

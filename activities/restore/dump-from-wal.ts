@@ -8,6 +8,7 @@ import {
 } from '../../src/contract/wal-recovery.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { Warning } from '../../src/core/warnings.ts'
+import { listRepairs } from '../../src/core/points/repairs.ts'
 import { findEventsConfig } from '../../src/config/lookup.ts'
 import { findLogShortfall } from '../../src/postgres/event-store/event-log.ts'
 import { listTableTransactions } from '../../src/restore/undo/search-wal.ts'
@@ -86,7 +87,12 @@ export function createWalDumpActivities(services: Services) {
         const tables = [findEventsConfig(services.config, query.source)?.table ?? '']
         const search = await listTableTransactions({ ...options, ...context }, { ...query, tables })
         if (!search || search.problem !== undefined) return []
+
+        // The events that a restore in place has removed are no longer part of the history.
+        const { points } = await readHistory(options, query.source, query)
+        const restoredAt = listRepairs(points).find(({ replacesAfter }) => replacesAfter !== undefined)?.at
         return search.candidates
+          .filter(({ time }) => restoredAt === undefined || Date.parse(time) > Date.parse(restoredAt))
           .filter(({ deleted, ddl }) => deleted > 0 || ddl === 'truncated' || ddl === 'dropped')
           .slice(0, MAX_REMOVALS)
           .map(({ time }) => new Date(Date.parse(time) - 1).toISOString())

@@ -51,6 +51,8 @@ export interface RestorePreconditions {
   limits?: string[]
   /** True if a restore in place finds no live data, because the database was dropped. */
   isMissing?: boolean
+  /** True if the restore replaces only data that is derived from events. */
+  isDerivedOnly?: boolean
   /** The unlogged tables that a restore in place would empty. */
   emptied?: Omission
 }
@@ -98,13 +100,15 @@ export function createRestoreActivities(services: Services) {
         if (destination.kind === 'server') return { limits }
 
         const all = listSourceDependents(config, source)
-        const dependents = all && inPlace.restoresProjections(options) ? { ...all, projections: [] } : all
+        const isDerivedOnly = inPlace.restoresProjections(options) || undefined
+        const dependents = all && isDerivedOnly ? { ...all, projections: [] } : all
         const target = isDump(getSourceConfig(config, source))
           ? await inPlace.identify(context, request.options)
           : undefined
         return {
           limits,
           dependents,
+          isDerivedOnly,
           postChecks: inPlace.postChecks.map(({ name }) => name),
           isMissing: target?.isMissing || undefined,
           emptied: target?.isMissing ? undefined : findEmptiedTables(request.manifest),

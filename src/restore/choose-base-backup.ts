@@ -1,7 +1,16 @@
 /** Selects the base backup from which a point-in-time recovery replays its WAL. */
 import { mapConcurrently } from '../util/concurrency/parallel.ts'
 import type { PitrTarget } from '../contract/inputs.ts'
-import { FALLBACK_ERROR_CODES, HoldfastError, errors } from '../core/errors.ts'
+import {
+  amendError,
+  FALLBACK_ERROR_CODES,
+  HoldfastError,
+  errors,
+  hasErrorCode,
+  ignoreErrorCodes,
+} from '../core/errors.ts'
+import { findOtherHistory } from '../core/points/event-history.ts'
+import { indexPoints } from '../core/points/point-index.ts'
 import type { Manifest, PointSummary } from '../core/records/schemas.ts'
 import { listPointWarnings, newestFirst } from '../core/points/selection-rules.ts'
 import { describeVerificationFailure } from '../core/points/verification-failures.ts'
@@ -61,12 +70,7 @@ async function selectInRepository(
   among: readonly string[] | undefined,
 ) {
   const { source } = lister
-  // On an abandoned timeline or another server, the same number can name another event.
-  const isForeign = ({ fork }: PointSummary) =>
-    target.sequence !== undefined && (fork?.state === 'abandoned' || fork?.state === 'unapplied')
-  const candidates = points.filter(
-    (point) => point.id === (onlyId ?? point.id) && (among?.includes(point.id) ?? true) && !isForeign(point),
-  )
+  const candidates = points.filter(({ id }) => id === (onlyId ?? id) && (among?.includes(id) ?? true))
   if (candidates.length === 0) checkNewerPoints(problems, undefined)
   if (candidates.length === 0 && among)
     throw errors.targetOutOfRange(`${repository} has no base backup of ${source} from before that moment`)
@@ -87,11 +91,19 @@ async function selectInRepository(
     })
   }
 
+  const bases =
+    target.sequence === undefined
+      ? manifests
+      : await selectEventBases(lister, points, manifests, target.sequence, planAmong)
+
   // An earlier backup restores the same data as a backup that failed its verification, if its WAL leads to the same
   // timeline.
-  const nearest = await planAmong(manifests)
+  const nearest = await planAmong(bases)
   const failure = describeVerificationFailure(nearest.point, points)
-  const intact = manifests.filter((_, index) => !describeVerificationFailure(candidates[index] as PointSummary, points))
+  const intact = manifests.filter(
+    (manifest, index) =>
+      bases.includes(manifest) && !describeVerificationFailure(candidates[index] as PointSummary, points),
+  )
   const earlier = failure && intact.length > 0 ? await planAmong(intact).catch(() => undefined) : undefined
   const isEquivalent =
     earlier?.timeline === nearest.timeline && earlier.point.position?.systemId === nearest.point.position?.systemId
@@ -107,6 +119,35 @@ async function selectInRepository(
     ...checkNewerPoints(problems, point.id),
   ]
   return { id: point.id, timeline, warnings }
+}
+
+/**
+ * Returns the backups among which a rewind to an event chooses: those of the current history, and safety backups only if
+ * no other has the event.
+ *
+ * @throws TARGET_OUT_OF_RANGE if none has the event. The advice names a backup of another history that has the number.
+ */
+async function selectEventBases(
+  lister: PointLister,
+  points: PointSummary[],
+  manifests: Manifest[],
+  sequence: number,
+  plan: (bases: Manifest[]) => Promise<{ point: PointSummary }>,
+): Promise<Manifest[]> {
+  const marked = await lister.markAcrossRepositories(points)
+  const findReason = (id: string) => findOtherHistory(indexPoints(marked).get(id) as PointSummary, marked, sequence)
+  const { current = [], other = [] } = Object.groupBy(manifests, ({ id }) => (findReason(id) ? 'other' : 'current'))
+  const tryPlan = (bases: Manifest[]) => plan(bases).catch(ignoreErrorCodes('TARGET_OUT_OF_RANGE'))
+
+  const regular = current.filter(({ kind }) => kind !== 'pre_restore')
+  if (await tryPlan(regular)) return regular
+  await plan(current).catch(async (error: unknown) => {
+    const id = other.length > 0 ? (await tryPlan(other))?.point.id : undefined
+    if (id === undefined || !hasErrorCode(error, 'TARGET_OUT_OF_RANGE')) throw error
+    const alternative = `${id} has an event ${sequence}, but ${findReason(id)}. To go back to that history, name this recovery point`
+    throw amendError(error, { next: `${error.next}\n${alternative}` })
+  })
+  return current
 }
 
 type BaseBackupQuery = { source: string; target: PitrTarget }

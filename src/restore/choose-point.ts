@@ -6,6 +6,7 @@ import { once } from 'node:events'
 import { describeMissingRecords } from '../contract/expected-records.ts'
 import type { PitrTarget } from '../contract/inputs.ts'
 import { HoldfastError } from '../core/errors.ts'
+import { warnOfOtherHistory } from '../core/points/event-history.ts'
 import { isAbandonedPoint } from '../core/points/forked-history.ts'
 import { indexPoints } from '../core/points/point-index.ts'
 import type { PointSummary } from '../core/records/schemas.ts'
@@ -44,6 +45,8 @@ export interface PointCriteria {
   recoveryPoint?: string
   /** The target of a point-in-time recovery. It selects the base backup, and the other criteria are ignored. */
   target?: PitrTarget
+  /** The event to which an event store is rewound. It selects the recovery point, unless that is named. */
+  sequence?: number
   /** With `target`: the IDs of the base backups that may be used. By default, all. */
   among?: readonly string[]
   /** Selects among the recovery points at or before this time (ISO 8601). */
@@ -92,10 +95,11 @@ export async function chooseRecoveryPoint(
   repositories: SourceRepositories,
   criteria: PointCriteria,
 ): Promise<ResolvedPoint> {
-  const { recoveryPoint = 'latest', target, replaysWal, notAfter } = criteria
+  const { recoveryPoint = 'latest', target, replaysWal, notAfter, sequence } = criteria
   const isNamed = !isPointAlias(recoveryPoint)
   const lister = createPointLister(repositories, isNamed ? NAMED_EVIDENCE_SECONDS : undefined)
   if (target) return chooseBaseBackup(lister, target, criteria.among)
+  if (sequence !== undefined && recoveryPoint === 'latest') return chooseBaseBackup(lister, { sequence })
 
   const chosen = await searchRepositories(lister, {
     rank: (name) =>
@@ -113,6 +117,8 @@ export async function chooseRecoveryPoint(
 
       if (!choice.warnings.some(({ id }) => id === 'verification-failed'))
         choice.warnings.push(...(await checkOtherCopies(lister, repository, choice.id)))
+
+      if (sequence !== undefined) choice.warnings.push(...warnOfOtherHistory(choice.id, points, sequence))
 
       // The WAL after a backup contains a copy-back.
       if (replaysWal) choice.warnings = choice.warnings.filter(({ id }) => id !== 'lacks-repair')

@@ -182,12 +182,14 @@ function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
 }
 
 /** Lists the tables of an instance for which the user has requested no preview. */
-function formatRestoredTables({ source, instance, tables = [] }: RestoreReport | RecoveryReport): string[] {
+function formatRestoredTables({ source, instance, tables = [], stoppedAt }: RestoreReport | RecoveryReport): string[] {
   if (tables.length === 0) return []
+  // A single table of a rewound event store would not agree with the live log.
+  const canCopyBack = stoppedAt?.sequence === undefined
   return [
     ...tables.map(({ name, rows }) => `${name}: ${plural(rows, 'row')}`),
     'the live database was not changed',
-    `to copy back: ${formatCopyBackCommand(source, instance, ['NAME'])}`,
+    ...(canCopyBack ? [`to copy back: ${formatCopyBackCommand(source, instance, ['NAME'])}`] : []),
   ]
 }
 

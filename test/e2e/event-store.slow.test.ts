@@ -90,7 +90,7 @@ describe('a rewind', { timeout: 400_000 }, () => {
 
   it('uses the same backup in place and for an instance, whose advice leaves the live system alone', () => {
     expect([findPointId(rewound.preview), findPointId(onInstance)]).toEqual([before, before])
-    expect(onInstance).not.toContain('holdfast projection rebuild')
+    expect(onInstance).not.toMatch(/projection rebuild|copy-back/)
   })
 
   it('reuses no number of a writer that runs until the swap', async () => {
@@ -104,6 +104,15 @@ describe('a rewind', { timeout: 400_000 }, () => {
     const { code, text } = await store.restore(`restore nexus ${before} --in-place --part lens_graph --mode replace`)
     expect([code === 0, text]).toEqual([false, expect.stringContaining('holdfast projection rebuild graph')])
     await expectRightLenses()
+  })
+
+  it('keeps a later rewind in the current history, unless a recovery point is named', async () => {
+    onTestFinished(() => store.site.discardInstances('nexus'))
+    const removed = `--target sequence=${target + 10}`
+    await store.backUp()
+    const { code, text } = await store.run(`restore nexus ${removed}`)
+    expect([code, text]).toEqual([3, expect.stringContaining(`so the log ends at ${target}`)])
+    expect((await store.run(`restore nexus ${before} ${removed}`)).text).toContain('Removed events can come back')
   })
 
   it('is no accident for the next backup, and neither is a rebuild, which says what it saw', async () => {
@@ -147,7 +156,8 @@ describe('other restores', { timeout: 400_000 }, () => {
     await store.sql('delete from lens_graph.balance where world_id = 2')
     const { code, text } = await store.run('restore nexus --table lens_graph.balance')
     expect([code, text]).toEqual([3, expect.stringMatching(/transaction \d+ deleted/)])
-    expect(text).toContain('disagree with its watermarks')
+    const copied = await store.restore(/holdfast instance copy-back .*/.exec(text)?.[0] ?? text)
+    for (const output of [text, copied.text]) expect(output).toContain('After it: holdfast projection rebuild graph')
     await store.run('projection rebuild graph')
   })
 })
@@ -169,6 +179,15 @@ describe('an event that is newer than the last dump', { timeout: 400_000 }, () =
     const { stdout, stderr } = await store.site.cli('restore', 'nexus', '--target', `sequence=${event}`, '--json')
     const { connection } = JSON.parse(stdout || JSON.stringify({ connection: stderr }))
     expect(await queryValue(connection, 'select max(global_seq)::int from event_core.event_log')).toBe(event)
+  })
+
+  it('does not come from a backup or from WAL that a rewind has left behind', async () => {
+    const event = await write(2)
+    const removed = await write(2)
+    await store.backUp()
+    await store.restore(`restore nexus --in-place --target sequence=${event}`)
+    const { text } = await store.restore(`restore nexus --in-place --target sequence=${removed}`)
+    expect([await store.lastEvent(), text]).toEqual([event, expect.stringContaining('from before that restore')])
   })
 
   it('is recovered from the WAL in place, although the log was truncated since', async () => {

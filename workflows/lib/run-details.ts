@@ -59,7 +59,8 @@ export function renderDetails(view: RunView, wait?: WaitDetails): string {
   return [
     renderParagraph(request.title, [decision?.notice ?? '', request.text]),
     renderParagraph('What would be lost', loss),
-    renderParagraph('Before you decide', notes),
+    // A note can end with a command.
+    notes.length > 0 && ['**Before you decide:**', ...notes.map((note) => `- ${escapeLine(note)}`)].join('\n'),
     ...request.updates.map((update) => `**${update.name}:** ${renderCodeSpan(formatUpdateCommand(update))}`),
     request.updates.some(({ input }) => Object.values(input).includes('')) && 'Fill in the empty fields of the input.',
     changes.length > 0 && [`**${listTitle}:**`, ...changes.map((line) => `- ${escapeLine(line)}`)].join('\n'),

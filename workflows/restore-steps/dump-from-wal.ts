@@ -87,7 +87,7 @@ export async function dumpFromWal(job: RestoreJob): Promise<RecoveredDump | unde
 async function isEventDumped(job: RestoreJob, sequence: number): Promise<boolean> {
   const { source, repository } = job.request
   try {
-    await resolvePoint(job, { source, recoveryPoint: 'latest', usable: true, repository, target: { sequence } })
+    await resolvePoint(job, { source, recoveryPoint: 'latest', usable: true, repository, sequence })
     return true
   } catch (error) {
     if (rootFailure(error).code !== 'TARGET_OUT_OF_RANGE') throw error
@@ -113,7 +113,7 @@ async function recoverEvent(job: RestoreJob, walSource: string, lastCommit: Mome
   }
   throw workflowFailure('TARGET_OUT_OF_RANGE', `neither a dump nor the stored WAL leads to the event ${sequence}`, {
     object: 'sequence',
-    next: `check the number. If the event was deleted, restore a moment before that with --time, and then repeat this command`,
+    next: `check the number. If the event was deleted, restore a moment before that with --time, and then repeat this command. If a restore has removed it, name a recovery point from before that restore`,
   })
 }
 

@@ -143,10 +143,10 @@ async function runSteps(job: RestoreJob) {
     replacesSourceData(request) && !point.isMissing && replacedAt
       ? { at: replacedAt, event: 'the replacement of the old data' }
       : undefined
-  const loss =
-    point.endsAtDrop && !end
-      ? { seconds: 0, basis: 'the restored state has every commit before the drop' }
-      : measureRestoreLoss(run, report.dataTime, end)
+  const losslessBasis =
+    (point.isDerivedOnly && 'only lenses were restored, and the event log is unchanged') ||
+    (point.endsAtDrop && !end && 'the restored state has every commit before the drop')
+  const loss = losslessBasis ? { seconds: 0, basis: losslessBasis } : measureRestoreLoss(run, report.dataTime, end)
   return {
     point,
     report: {

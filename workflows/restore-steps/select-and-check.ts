@@ -64,7 +64,7 @@ export async function selectPoint(job: RestoreJob): Promise<RestorePoint> {
         recoveryPoint,
         usable: true,
         repository,
-        target: sequence === undefined ? undefined : { sequence },
+        sequence: job.hasEvents && request.target?.sequence,
         replaysWal: endOfLog ?? time !== undefined,
         notAfter,
         tables,

@@ -56,6 +56,10 @@ export function findReplacedPoints(points: readonly PointSummary[]): Map<PointSu
   )
 }
 
+/** Any backup from before a rewind may have events that it has removed. */
+const isRewoundBy = ({ createdAt }: PointSummary, { rewoundTo, at }: Repair): boolean =>
+  rewoundTo !== undefined && Date.parse(createdAt) < Date.parse(at)
+
 const REMEMBERED_REPAIRS = 10
 
 /**
@@ -65,7 +69,8 @@ const REMEMBERED_REPAIRS = 10
 export function listRepairsToCarry(points: readonly PointSummary[]): Repair[] | undefined {
   const repairs = listRepairs(points).filter(
     (repair, index) =>
-      (repair.xid !== undefined && index < REMEMBERED_REPAIRS) || points.some((point) => isReplacedBy(point, repair)),
+      (repair.xid !== undefined && index < REMEMBERED_REPAIRS) ||
+      points.some((point) => isReplacedBy(point, repair) || isRewoundBy(point, repair)),
   )
   return repairs.length > 0 ? repairs : undefined
 }

@@ -1,8 +1,10 @@
-/** Tells the changes that rebuilds and restores make to lenses from accidents, for the comparison of backups. */
+/** The rules by which comparisons of backups and table repairs treat the tables that projectors derive from the events. */
 import type { Manifest } from '../../core/records/schemas.ts'
 import type { EventsConfig } from '../dump-config.ts'
 import { readRecordedWatermarks } from './event-log.ts'
-import { type Lens, listLenses } from './lenses.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
+import { formatNames, type Lens, listLenses, matchesTable } from './lenses.ts'
+import { addSharingLenses, formatLensRestoreCommand, formatRebuildCommands } from './shared-projectors.ts'
 
 type Recorded = Pick<Manifest, 'inventory'>
 
@@ -22,5 +24,22 @@ export function listResetPatterns(events: EventsConfig, earlier: Recorded, later
   return listPatterns(
     events,
     listLenses(events).filter(({ projectors }) => projectors.some(wentBack)),
+  )
+}
+
+/**
+ * Returns a warning if some of the qualified table names belong to a lens or are the watermarks, because a copy-back
+ * restores only one of the two.
+ */
+export function warnOfDerivedTables(events: EventsConfig, source: string, tables: readonly string[]): Warning[] {
+  const isAffected = (lens: Lens) => tables.some((table) => matchesTable(listPatterns(events, [lens]), table))
+  const affected = listLenses(events).filter(isAffected)
+  if (affected.length === 0) return []
+  const repair =
+    formatRebuildCommands(events, affected) ??
+    `choose a recovery point from before the loss for ${formatLensRestoreCommand({ source, id: 'latest' }, addSharingLenses(events, affected))}`
+  return toWarnings(
+    'dependents',
+    `A copy-back does not replay events, so ${formatNames(affected.map(({ name }) => name))} can disagree with its watermarks. After it: ${repair}`,
   )
 }

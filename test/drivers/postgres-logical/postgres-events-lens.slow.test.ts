@@ -174,6 +174,24 @@ describe('restoring a lens in place', () => {
     expect(await run(`select last_value::int as at from lens_graph.edge_id_seq`)).toEqual([{ at: 500 }])
   })
 
+  it.each([
+    ['no key', ''],
+    ['a surrogate key', ', add id serial primary key'],
+  ])('upsert mode sets each watermark back by itself in a table with %s', async (_, key) => {
+    await run(`alter table event_core.projector_watermarks drop constraint projector_watermarks_pkey ${key};
+      update event_core.projector_watermarks set last_processed_seq = 5 where world_id = '${WORLDS[0]}'`)
+    manifest = await takePoint(driverOf({}), repository, nextRequest())
+    await run(
+      `update event_core.projector_watermarks set last_processed_seq = 40; insert into lens_emo.emo values (40, 1)`,
+    )
+    await load(['lens_emo'], 'upsert')
+    expect(
+      await run(
+        `select last_processed_seq::int as n from event_core.projector_watermarks where projector_name = 'emo' order by 1`,
+      ),
+    ).toEqual([{ n: 5 }, { n: 30 }])
+  })
+
   it('upsert mode restores a column whose name contains a comma', async () => {
     await run(`alter table lens_emo.emo add "a, ""b" text default 'old'`)
     const driver = driverOf({ parts: ['database', 'watermarks', 'lenses'], lenses: { lens_emo: { projector: 'emo' } } })

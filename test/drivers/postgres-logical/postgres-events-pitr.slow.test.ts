@@ -189,7 +189,7 @@ describe('restoring to an event in place', () => {
       'lens_rel had processed events up to 30, so it was emptied, and the watermark of rel is 0. To rebuild it: holdfast projection rebuild rel-lens',
       expect.stringMatching(/^lens_graph .* run its projector$/),
       'emo was set back to 20. Any data that it stores elsewhere still has the removed events',
-      'event numbers are not reused: they continue after 35, the highest that was handed out',
+      'new events get numbers after 35, the highest that the replaced database had handed out',
     ])
     await appendEvents(cluster, 'nexus', 1)
     expect(await summarizeStore(connection())).toMatchObject({ log: [21, 36] })

@@ -105,5 +105,5 @@ export async function continueNumbering(
   })
   if (doubt || !isSet)
     return { warning: describeReuse(events, doubt ?? `the restored ${events.table} has no sequence that can be set`) }
-  return { note: `event numbers are not reused: they continue after ${value}, the highest that was handed out` }
+  return { note: `new events get numbers after ${value}, the highest that the replaced database had handed out` }
 }

@@ -17,6 +17,7 @@ import {
   findOverlapProblems,
   findPatternProblems,
   findProjectorProblems,
+  NAMES_ADVICE,
   requireNames,
 } from '../../../postgres/event-store/configured-names.ts'
 import { listProjectors, listRecordedProjectors } from '../../../postgres/event-store/event-log.ts'
@@ -144,7 +145,11 @@ async function selectLens(
   // The load compares the digests of the tables with the manifest.
   if (manifest.content) selectDigestMethod(manifest, { 'copy-1': true })
   const backedUp = Object.keys(manifest.content?.tables ?? {})
-  requireNames(`restore ${lens.name}`, findPatternProblems(lens.patterns, backedUp))
+  requireNames(
+    `restore ${lens.name} from ${manifest.id}`,
+    findPatternProblems(lens.patterns, backedUp),
+    `choose a recovery point that has this lens, or ${NAMES_ADVICE}`,
+  )
   const artifact = requireLensArtifact(manifest, lens, backedUp)
   const relations = all.filter(({ name }) => matchesTable(lens.patterns, name))
   const missingLabels = await findMissingLabels(client, manifest, lens)

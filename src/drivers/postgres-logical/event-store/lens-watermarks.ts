@@ -27,7 +27,10 @@ const KEY_COLUMNS_SQL = `select a.attname::text from pg_attribute a where a.attr
     where i.indrelid = $1::regclass and i.indisunique and i.indpred is null
     order by p.attnum = any(i.indkey::int2[]) desc, i.indisprimary desc limit 1)::int2[])`
 
-const COLUMNS_SQL = 'select attname::text from pg_attribute where attrelid = $1::regclass and attnum > 0'
+/** The columns of `$1` that `$2` has too, apart from times. */
+const SHARED_COLUMNS_SQL = `select a.attname::text from pg_attribute a join pg_type t on t.oid = a.atttypid
+  where a.attrelid = $1::regclass and a.attnum > 0 and not a.attisdropped and t.typcategory <> 'D'
+    and exists (select from pg_attribute e where (e.attrelid, e.attname) = ($2::regclass, a.attname))`
 
 /** Comparing the text needs no operator of the column's type, which could be user-defined code. */
 const asText = (alias: string, column: string): string => `format('%s', ${alias}.${quoteIdentifier(column)})`
@@ -37,9 +40,14 @@ export async function planWatermarks(client: Client, events: EventsConfig, manif
   const { table, sequence, watermarks } = quoteEventNames(events)
   const { projector } = events.watermarks
   const unique = await queryColumn(client, KEY_COLUMNS_SQL, watermarks.table, projector)
-  const logColumns = await queryColumn(client, COLUMNS_SQL, table)
-  const keys = [...new Set([projector, ...unique])]
-  const streamKeys = unique.includes(projector) ? unique.filter((column) => logColumns.includes(column)) : []
+  const shared = await queryColumn(client, SHARED_COLUMNS_SQL, watermarks.table, table)
+
+  // Without a key that has the projector, the columns in common with the log must tell the streams apart.
+  const isNatural = unique.includes(projector)
+  const streamKeys = shared.filter(
+    (column) => unique.includes(column) === isNatural && column !== projector && column !== events.watermarks.sequence,
+  )
+  const keys = isNatural ? unique : [projector, ...(streamKeys.length > 0 ? streamKeys : unique)]
 
   const { inFlight } = readRecordedLog(manifest)
   const sql = `select array[${streamKeys.map((column) => asText('e', column)).join(', ')}]::text[] as stream, format('%s', min(e.${sequence})) as first

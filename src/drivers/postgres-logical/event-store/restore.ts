@@ -34,7 +34,7 @@ import {
   warnOfUncoveredTables,
 } from '../../../postgres/event-store/lenses.ts'
 import { buildTriggerToggles, columnAsText, quoteEventNames } from '../../../postgres/event-store/sql.ts'
-import { listDerivedPatterns } from '../../../postgres/event-store/derived-tables.ts'
+import { warnOfDerivedTables } from '../../../postgres/event-store/derived-tables.ts'
 import {
   addSharingLenses,
   formatRebuildCommands,
@@ -50,7 +50,13 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
   if (sequence !== undefined) requireRewindable(config.events, manifest, sequence)
   const restored = await restoreDatabase(job, { loadsAllRows: true })
   if (sequence === undefined)
-    return { ...restored, warnings: [...(restored.warnings ?? []), ...warnOfDerivedTables(job)] }
+    return {
+      ...restored,
+      warnings: [
+        ...(restored.warnings ?? []),
+        ...warnOfDerivedTables(config.events, manifest.source, job.options.tables ?? []),
+      ],
+    }
   job.onProgress({ phase: 'rewind' })
   const target = { ...restored.target }
   const rewind = (role?: string) => rewindToEvent(config.events, target.connection, manifest, sequence, role)
@@ -67,13 +73,6 @@ export async function restoreEventStore(job: RestoreJob<EventStoreConfig>): Prom
     notes: [...(restored.notes ?? []), ...describeRewind(config.events, manifest, sequence, { isLive: false })],
     warnings: warnings.length > 0 ? warnings : undefined,
   }
-}
-
-/** Returns a warning if a table restore names a part of a lens, because a copy-back moves no watermark with the rows. */
-function warnOfDerivedTables({ config, manifest, options }: RestoreJob<EventStoreConfig>): Warning[] {
-  const derived = options.tables?.filter((table) => matchesTable(listDerivedPatterns(config.events), table)) ?? []
-  const message = `A copy-back into ${derived.join(', ')} can make a lens disagree with its watermarks. To restore both together: holdfast restore ${manifest.source} --in-place --part LENS --mode replace`
-  return toWarnings('dependents', derived.length > 0 ? message : undefined)
 }
 
 function requireTargetSequence(target: ReplayStopTarget): number {
@@ -238,7 +237,9 @@ export async function rewindToEvent(
     const isShort = max < BigInt(target)
     const warnings = toWarnings(
       'point-choice',
-      isShort ? `${manifest.id} has no event ${target}, so the log ends at ${max}` : undefined,
+      isShort
+        ? `${manifest.id} has no event ${target}, so the log ends at ${max}. If a restore has removed that event, name a recovery point from before that restore`
+        : undefined,
     )
     if (readRecordedLog(manifest).max <= BigInt(target)) return warnings
     const effect = `these tables may still have the effects of events after ${target}`
