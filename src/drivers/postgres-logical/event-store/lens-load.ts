@@ -116,8 +116,9 @@ export async function selectLenses(client: Client, job: LensJob): Promise<Select
     ...findOverlapProblems(config.events, lenses, tables),
     ...lenses.flatMap((lens) => describeMissedPartitions(lens, tables) ?? []),
   ])
+  const selected = await Array.fromAsync(lenses, (lens) => selectLens(client, job, lens, tables))
   requireSharingLenses(job, lenses)
-  return Array.fromAsync(lenses, (lens) => selectLens(client, job, lens, tables))
+  return selected
 }
 
 /** Throws SOURCE_UNFIT if the restore would move the watermark of a lens that it leaves out. */

@@ -87,6 +87,9 @@ function requireTargetSequence(target: ReplayStopTarget): number {
   )
 }
 
+const hasRows = ({ content }: Manifest, { patterns }: Lens): boolean =>
+  Object.entries(content?.tables ?? {}).some(([table, { rows }]) => rows > 0 && matchesTable(patterns, table))
+
 const hasLens = ({ content }: Manifest, { patterns }: Lens): boolean =>
   Object.keys(content?.tables ?? {}).some((table) => matchesTable(patterns, table))
 
@@ -131,17 +134,19 @@ export function requireRewindable(events: EventsConfig, manifest: Manifest, sequ
       next: 'leave out the recovery point, so that Holdfast selects one with that event. Or restore it without --target',
     })
 
-  // The backup has warned of the lenses that it did not find. A projector without a watermark is doubtful only if an
-  // unknown name has one instead.
+  // The backup has warned of the lenses that it did not find. A projector may lack a watermark during a rebuild,
+  // but not if an unknown name has one instead, or if nothing explains the rows of its lens.
   const lenses = listLenses(events)
   const missing = String(manifest.inventory?.[MISSING_LENSES_KEY]?.['tables'] ?? '').split(' ')
   const patterns = lenses.flatMap((lens) => lens.patterns).filter((pattern) => !missing.includes(pattern))
   const recorded = listRecordedProjectors(manifest)
   const hasUnknownName = recorded.some((name) => !listLensProjectors(lenses).includes(name))
+  const isUnexplained = (lens: Lens) =>
+    hasRows(manifest, lens) && !lens.projectors.some((name) => recorded.includes(name))
   requireNames(
     `restore ${object} up to event ${sequence}`,
     [
-      ...(hasUnknownName ? findProjectorProblems(lenses, recorded) : []),
+      ...findProjectorProblems(hasUnknownName ? lenses : lenses.filter(isUnexplained), recorded),
       ...findPatternProblems(patterns, Object.keys(manifest.content?.tables ?? {})),
     ],
     'make events.lenses of the source match this recovery point, or restore it without a target event',
@@ -154,7 +159,6 @@ export function requireRewindable(events: EventsConfig, manifest: Manifest, sequ
  * recorded. `isMissing` is true if the recovery point has none of its tables, so that only its watermarks are reset.
  */
 export function findLensesAhead(events: EventsConfig, manifest: Manifest, sequence: number) {
-  const tables = Object.entries(manifest.content?.tables ?? {})
   const findPosition = ({ projectors }: Lens) =>
     projectors
       .flatMap((projector) => readRecordedWatermarks(manifest, projector)?.most ?? [])
@@ -162,8 +166,7 @@ export function findLensesAhead(events: EventsConfig, manifest: Manifest, sequen
       .at(-1)
   const ahead = listLenses(events).filter((lens) => {
     const position = findPosition(lens)
-    const hasRows = () => tables.some(([name, { rows }]) => rows > 0 && matchesTable(lens.patterns, name))
-    return position === undefined ? hasRows() : position > BigInt(sequence)
+    return position === undefined ? hasRows(manifest, lens) : position > BigInt(sequence)
   })
   return addSharingLenses(events, ahead).map((lens) => ({
     ...lens,
