@@ -26,7 +26,7 @@ it('keeps every lens equal to the log, and every event number unique', { timeout
   async function follow(command: string): Promise<void> {
     const { code, text } = await store.restore(command)
     transcript.push(`${command}: exit ${code}`)
-    const isRefusal = /Cannot restore lens_|No recovery point has the event/.test(text)
+    const isRefusal = text.includes('Cannot restore lens_')
     if (code !== 0 && code !== 3) expect(isRefusal, text).toBe(true)
 
     const advised = text.match(/holdfast (projection rebuild \w+|restore nexus \S+ --in-place --part .* --mode \w+$)/gm)
@@ -34,9 +34,14 @@ it('keeps every lens equal to the log, and every event number unique', { timeout
     for (const next of new Set(advised)) await follow(next)
   }
 
-  const chooseEvent = async () => {
-    const recent = await store.sql('select global_seq from event_core.event_log order by 1 desc limit 400')
-    return pick(recent)['global_seq']
+  // The newest events are left out, because a lower number may still be uncommitted.
+  const rewind = async () => {
+    const recent = await store.sql('select global_seq from event_core.event_log order by 1 desc offset 50 limit 600')
+    const target = pick(recent)['global_seq']
+    const readLog = () => store.sql(`select * from event_core.event_log where global_seq <= ${target} order by 1`)
+    const kept = await readLog()
+    await follow(`restore nexus --in-place --target sequence=${target}`)
+    expect(await readLog(), transcript.join('\n')).toEqual(kept)
   }
   const restoreLens = () => {
     const mode = pick(['replace', 'replace', 'upsert'])
@@ -50,7 +55,8 @@ it('keeps every lens equal to the log, and every event number unique', { timeout
     restoreLens,
     restoreLens,
     restoreLens,
-    async () => follow(`restore nexus --in-place --target sequence=${await chooseEvent()}`),
+    rewind,
+    rewind,
     () => follow(`restore nexus ${pick(points)} --in-place`),
     () => {
       paused = undefined
