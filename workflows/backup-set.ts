@@ -4,6 +4,7 @@ import type { PlannedSetMember, SetMemberBackup } from '../activities/backup/set
 import type { ParsedInput } from '../src/contract/inputs.ts'
 import { omissionWarnings } from '../src/core/points/omissions.ts'
 import { attributeWarnings } from '../src/core/warnings.ts'
+import { isRepositoryOutage } from '../src/core/outage-causes.ts'
 import { isScheduledRun } from './lib/run-context.ts'
 import { control, dataWorker } from './lib/activity-options.ts'
 import { runChild } from './lib/define-workflow.ts'
@@ -83,7 +84,7 @@ function noteMemberOutages(
   })
   const awaited = failed.some(({ required }) => required) ? failed.filter(({ required }) => required) : failed
   for (const { source, failure } of awaited) {
-    const probe = () => (failure.code === 'STORE_UNREACHABLE' ? probeRepository(source) : probeSource(source, kind))
+    const probe = () => (isRepositoryOutage(failure.code) ? probeRepository(source) : probeSource(source, kind))
     noteOutage({ failure, probe, repeatsWork: true })
   }
   return awaited.length > 0 && awaited.every(({ failure }) => failure.isOutage)

@@ -13,6 +13,7 @@ import { shrinkWarning } from '../src/core/retention/shrink.ts'
 import { formatWarning } from '../src/core/warnings.ts'
 import { ERRORS } from '../src/core/errors.ts'
 import { fillKnownNames } from '../src/core/shell.ts'
+import { isRepositoryOutage } from '../src/core/outage-causes.ts'
 import { backupWorkers, findRepositoryWorker, lookup } from './lib/activity-options.ts'
 import { describeMissingRecord } from './lib/audit.ts'
 import { runChild, startChildRun } from './lib/define-workflow.ts'
@@ -58,7 +59,7 @@ const UNAVAILABLE_REPOSITORY_CODES = [
 export const backup = defineRetriedWorkflow('backup', {
   kind: ({ kind }) => kind,
   // Any of several repositories can take the backup, which only an attempt shows.
-  probe: async ({ source, kind }, { code }) => code === 'STORE_UNREACHABLE' || probeSource(source, kind),
+  probe: async ({ source, kind }, { code }) => isRepositoryOutage(code) || probeSource(source, kind),
   async execute(input, run) {
     const { source, kind } = input
     const wait = input.wait ?? isScheduledRun()

@@ -11,7 +11,7 @@ import { CONTROL_QUEUE } from '../../src/contract/queues-and-roles.ts'
 import type { ServerProblem } from '../../src/contract/server-problems.ts'
 import type { StreamedPosition, WalStream, WalStreamState } from '../../src/contract/wal-stream.ts'
 import { errors, HoldfastError, messageOf } from '../../src/core/errors.ts'
-import { findOutageCause } from '../../src/core/outage-causes.ts'
+import { findOutageCause, isOutageError } from '../../src/core/outage-causes.ts'
 import { parseLsn } from '../../src/core/wal/lsns.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 import { createStoredPointLister } from '../../src/monitoring/status/recovery-windows.ts'
@@ -108,7 +108,8 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
           const isPermanent = error instanceof HoldfastError && !error.retryable
           if (isPermanent) pauseMs = RETRY_MS.permanent
           const failure = redact(messageOf(error) + (isPermanent ? ` (${error.next})` : ''))
-          const outageCause = error instanceof HoldfastError ? findOutageCause(error) : undefined
+          const outageCause =
+            error instanceof HoldfastError ? findOutageCause(error.code, isOutageError(error)) : undefined
           if (!isObsolete()) publish({ failure, outageCause })
         }
         if (!isObsolete()) await delay(pauseMs, undefined, { signal }).catch(() => {})

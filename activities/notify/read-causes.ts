@@ -1,13 +1,12 @@
 /** Reads why runs and WAL streams have failed, and which sources have the same server. */
 import { ApplicationFailure, type Client } from '@temporalio/client'
-import type { Config, SourceConfig } from '../../src/config/schema.ts'
-import { locateServer } from '../../src/config/server-address.ts'
+import type { Config } from '../../src/config/schema.ts'
+import { locateServers } from '../../src/config/server-address.ts'
 import { listDrillProblems } from '../../src/contract/drills.ts'
 import type { WorkflowResult } from '../../src/contract/results.ts'
 import { readFailureParts } from '../../src/core/errors.ts'
-import { findOutageCause } from '../../src/core/outage-causes.ts'
+import { findOutageCause, isOutageError } from '../../src/core/outage-causes.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
-import { getTraits } from '../../src/drivers/registry.ts'
 import { type FailureCause, type FailureCauses, listProblems } from '../../src/monitoring/notify/outages.ts'
 import { failedRuns } from '../../src/monitoring/status/failed-runs.ts'
 import { SWITCH_WORKFLOWS } from '../../src/monitoring/status/failover-groups.ts'
@@ -15,8 +14,6 @@ import type { Overview } from '../../src/monitoring/status/health.ts'
 import { type Failure, findRootCause, toFailure } from '../../src/temporal/runs/convert-failure.ts'
 import type { RunListing } from '../../src/temporal/runs/describe.ts'
 import { findWalStream, readStreamHealth } from '../../src/temporal/wal-streams.ts'
-import { mapConcurrently } from '../../src/util/concurrency/parallel.ts'
-import { maskReferences } from '../../src/util/settings/secrets.ts'
 
 interface RunEnd {
   /** The error message, or a summary of the result. */
@@ -78,18 +75,18 @@ async function readRunEnd({ workflowId, runId, type, failure }: RunListing, clie
     const duration = seconds === undefined ? '' : `, after ${Math.round(seconds)} s`
     return { description: `${to} is the primary now${duration}; loss: ${loss.text}` }
   } catch (error) {
-    return describeFailure(toFailure(error), type, isTransient(findRootCause(error)))
+    const failure = toFailure(error)
+    const root = findRootCause(error)
+    const facts = root instanceof ApplicationFailure && {
+      retryable: !root.nonRetryable,
+      details: readFailureParts(root),
+    }
+    return describeFailure(failure, type, isOutageError({ code: failure.code, retryable: true, ...facts }))
   }
 }
 
-function isTransient(error: unknown): boolean {
-  if (!(error instanceof ApplicationFailure)) return true
-  const { isOutage, isSilent = false } = readFailureParts(error)
-  return isOutage ?? (isSilent || !error.nonRetryable)
-}
-
-function describeFailure({ code, message }: Failure, type: string, retryable: boolean): RunEnd {
-  const cause = findOutageCause({ code, retryable })
+function describeFailure({ code, message }: Failure, type: string, isOutage: boolean): RunEnd {
+  const cause = findOutageCause(code, isOutage)
   // The server that a verification or a warm standby cannot reach is usually not the server of the source.
   const isDoubtful = cause?.kind === 'server' && ['verifyRestore', 'updateWarmStandby'].includes(type)
   return { description: message, cause: isDoubtful ? { ...cause, isCertain: false } : cause }
@@ -116,31 +113,4 @@ async function readStreamCauses({ reasons }: Overview, config: Config, client: C
     if (cause) causes.set(subject, cause)
   }
   return causes
-}
-
-/** Stands for a secret in an address. The top-level domain is reserved, so no real host has this name. */
-const MASK = 'secret.invalid'
-
-/** Returns the name of the server of each source and server source that has one. Never throws. */
-export async function locateServers({ sources, serverSources, discovered }: Config): Promise<Map<string, string>> {
-  const all = new Map<string, SourceConfig>(Object.entries(sources))
-  for (const [name, { settings }] of serverSources ?? []) all.set(name, settings)
-
-  const locate = async ([name, settings]: [string, SourceConfig]): Promise<[string, string][]> => {
-    // A control worker may lack the passwords, so a secret is read only if it has the address.
-    const masked = await locateServer(settings, async (text) => maskReferences(text, MASK)).catch(() => MASK)
-    const server = masked?.includes(MASK) ? await locateServer(settings).catch(() => nameUnknownServer(name)) : masked
-    return server === undefined ? [] : [[name, server]]
-  }
-
-  // Without the secret, sources still have the same server if they have the same reference to it.
-  const getReference = (name: string) => {
-    const settings = all.get(discovered?.get(name)?.server ?? name) as SourceConfig
-    const { connection, urls } = getTraits(settings)
-    return JSON.stringify([connection, urls, settings.host])
-  }
-  const nameUnknownServer = (name: string) =>
-    `of ${[...(serverSources?.keys() ?? []), ...all.keys()].find((other) => getReference(other) === getReference(name))}`
-
-  return new Map((await mapConcurrently([...all], locate)).flat())
 }

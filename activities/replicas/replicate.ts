@@ -29,6 +29,7 @@ import {
 import { getObjectDamage, recordDamage } from '../verify/record-result.ts'
 import { type AttemptContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, openSourceRepository, type Services } from '../runtime/services.ts'
+import { findMountError } from '../runtime/unmounted-repository.ts'
 import { partitionByReadability, type PendingRetrieval } from '../restore/retrieve-archived.ts'
 import { needsUpgrade } from '../../src/repository/catalog/signed-records.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
@@ -152,6 +153,8 @@ export function createReplicationActivities(services: Services) {
         const { store, catalog } = await openSourceRepository(services, source)
         await (await services.catalog(to)).checkRepositoryId()
         const { points, problems } = await catalog.scan(source)
+        const unmounted = points.length === 0 && (await findMountError(services, { source }))
+        if (unmounted) throw unmounted
         const replicas = await (await services.catalog(to)).listPoints(source)
         const now = new Date()
         const choose = (retrieved?: ReadonlySet<string>) =>

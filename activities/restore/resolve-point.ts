@@ -9,6 +9,8 @@ import {
 import type { RepositoryScope } from '../../src/restore/source-repositories.ts'
 import { type Services, getSourceConfig, getSourceRepositories } from '../runtime/services.ts'
 import { withRepositoryTimeout } from '../../src/config/select-readable-replica.ts'
+import { amendError, hasErrorCode } from '../../src/core/errors.ts'
+import { findMountError } from '../runtime/unmounted-repository.ts'
 
 /** Describes the recovery point to select. */
 export interface PointQuery extends PointCriteria, RepositoryScope {
@@ -26,7 +28,13 @@ export function createPointSelectionActivities(services: Services) {
       return (query.usable ? chooseRecoveryPoint : locateRecoveryPoint)(
         getSourceRepositories(services, query.source, query),
         query,
-      )
+      ).catch(async (error: unknown) => {
+        if (!hasErrorCode(error, 'NOT_FOUND')) throw error
+        const unmounted = await findMountError(services, query)
+        if (!unmounted) throw error
+        const message = `${error.message}; the disk of its repository seems not to be mounted`
+        throw amendError(error, { message, next: unmounted.next, details: { ...error.details, isOutage: true } })
+      })
     },
 
     /**

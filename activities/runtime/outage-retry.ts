@@ -1,6 +1,8 @@
 /** Activities for the scheduled runs that wait for the end of an outage. */
 import { listSourceRepositories } from '../../src/config/lookup.ts'
 import type { Config } from '../../src/config/schema.ts'
+import { locateServers } from '../../src/config/server-address.ts'
+import { isRepositoryOutage } from '../../src/core/outage-causes.ts'
 import { getWindowState, parseWindows } from '../../src/core/time/time-windows.ts'
 import { listScheduledSources } from '../../src/monitoring/status/schedule-health.ts'
 import { endRetryPauses } from '../../src/temporal/runs/waiting-runs.ts'
@@ -44,21 +46,28 @@ export function createOutageRetryActivities(services: Pick<Services, 'client' | 
     /** Makes the waiting runs try again whose outage is probably over, because a backup of `source` has succeeded. */
     async wakeWaitingRuns({ source }: { source: string }): Promise<void> {
       let schedules: DesiredSchedule[] | undefined
-      await endRetryPauses(services.client, (scheduleId, code) => {
+      let servers: Map<string, string> | undefined
+      await endRetryPauses(services.client, async (scheduleId, code) => {
         schedules ??= planSchedules(config)
+        // An address may come from a command, which need not run if nothing waits.
+        const located = servers ?? (await locateServers(config))
+        servers = located
         const schedule = schedules.find(({ id }) => id === scheduleId)
         const waiting = schedule ? listScheduledSources(config, schedule) : []
-        return waiting.some((other) => sharesOutage(config, source, other, code))
+        return waiting.some((other) => sharesOutage(config, located, { source, other, code }))
       })
     },
   }
 }
 
 /** Returns true if the failure of `other` with the error `code` would have affected a backup of `source` too. */
-function sharesOutage({ sources, discovered }: Config, source: string, other: string, code: string): boolean {
+function sharesOutage(
+  { sources }: Config,
+  servers: ReadonlyMap<string, string>,
+  { source, other, code }: { source: string; other: string; code: string },
+): boolean {
   if (source === other) return true
   const [own, others] = [sources[source], sources[other]]
-  if (code === 'STORE_UNREACHABLE') return !!own && !!others && listSourceRepositories(others).includes(own.repository)
-  const server = discovered?.get(source)?.server
-  return server !== undefined && server === discovered?.get(other)?.server
+  if (isRepositoryOutage(code)) return !!own && !!others && listSourceRepositories(others).includes(own.repository)
+  return servers.has(source) && servers.get(source) === servers.get(other)
 }

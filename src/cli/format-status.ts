@@ -8,6 +8,7 @@ import {
   formatDuration,
   formatShortList,
   formatTimeSpan,
+  formatTruncatedList,
 } from '../core/format.ts'
 import type { RepositoryUsage } from '../core/retention/quota.ts'
 import type { CatalogListing } from '../repository/catalog/list.ts'
@@ -60,10 +61,24 @@ export const formatRetiredSources = (sources: readonly string[] = []): string | 
  * Formats each health problem with the command that fixes it, followed by a one-sentence summary of the overall health.
  */
 export function formatVerdict(overview: Overview): string[] {
-  return [
-    ...overview.reasons.filter((reason) => !isGroupAlarm(reason)).flatMap(formatReason),
-    formatHealthHeadline(overview),
-  ]
+  const reasons = overview.reasons.filter((reason) => !isGroupAlarm(reason))
+
+  // An outage makes the runs of many sources wait, and their entries would hide all other problems.
+  const groups = Map.groupBy(reasons, (reason) => (reason.run && reason.nextAttemptAt ? reason.code : reason))
+  const lines = [...groups.values()].flatMap((group) =>
+    group.length > MAX_LISTED_WAITING_RUNS ? formatWaitingRuns(group) : group.flatMap(formatReason),
+  )
+  return [...lines, formatHealthHeadline(overview)]
+}
+
+const MAX_LISTED_WAITING_RUNS = 3
+
+/** Formats the problem of the run that tries again first, and only names the others. */
+function formatWaitingRuns(reasons: readonly HealthReason[]): string[] {
+  const first = reasons.reduce((a, b) => (String(b.nextAttemptAt) < String(a.nextAttemptAt) ? b : a))
+  const others = reasons.filter((reason) => reason !== first).map(({ subject = '' }) => subject)
+  const names = formatTruncatedList(others, ', ', 5)
+  return formatReason(first).toSpliced(-1, 0, `  ${others.length} more runs have failed, and will try again: ${names}`)
 }
 
 /** Formats the alarms about the primaries of failover groups, which `formatVerdict` omits. */

@@ -3,9 +3,10 @@ import { getTraits } from '../drivers/registry.ts'
 import { resolveConnection } from '../postgres/connection/configured-connection.ts'
 import { splitServers } from '../postgres/connection/connection-parameters.ts'
 import { parseConnection } from '../postgres/connection/conninfo.ts'
+import { mapConcurrently } from '../util/concurrency/parallel.ts'
 import { isLoopbackOrSocket } from '../util/network/local-address.ts'
-import { resolveSecret } from '../util/settings/secrets.ts'
-import type { SourceConfig } from './schema.ts'
+import { maskReferences, resolveSecret } from '../util/settings/secrets.ts'
+import type { Config, SourceConfig } from './schema.ts'
 
 const DEFAULT_PORTS: Record<string, string> = {
   'redis:': '6379',
@@ -49,4 +50,31 @@ function parseUrl(url: string): { host: string; port: string; hostaddr?: string 
   // NATS accepts an address without a scheme.
   const { hostname, port, protocol } = new URL(url.includes('://') ? url : `nats://${url}`)
   return { host: hostname.replace(/^\[|\]$/g, ''), port: port || (DEFAULT_PORTS[protocol] ?? '') }
+}
+
+/** Stands for a secret in an address. The top-level domain is reserved, so no real host has this name. */
+const MASK = 'secret.invalid'
+
+/** Returns the name of the server of each source and server source that has one. Never throws. */
+export async function locateServers({ sources, serverSources, discovered }: Config): Promise<Map<string, string>> {
+  const all = new Map<string, SourceConfig>(Object.entries(sources))
+  for (const [name, { settings }] of serverSources ?? []) all.set(name, settings)
+
+  const locate = async ([name, settings]: [string, SourceConfig]): Promise<[string, string][]> => {
+    // A control worker may lack the passwords, so a secret is read only if it has the address.
+    const masked = await locateServer(settings, async (text) => maskReferences(text, MASK)).catch(() => MASK)
+    const server = masked?.includes(MASK) ? await locateServer(settings).catch(() => nameUnknownServer(name)) : masked
+    return server === undefined ? [] : [[name, server]]
+  }
+
+  // Without the secret, sources still have the same server if they have the same reference to it.
+  const getReference = (name: string) => {
+    const settings = all.get(discovered?.get(name)?.server ?? name) as SourceConfig
+    const { connection, urls } = getTraits(settings)
+    return JSON.stringify([connection, urls, settings.host])
+  }
+  const nameUnknownServer = (name: string) =>
+    `of ${[...(serverSources?.keys() ?? []), ...all.keys()].find((other) => getReference(other) === getReference(name))}`
+
+  return new Map((await mapConcurrently([...all], locate)).flat())
 }

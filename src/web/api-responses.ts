@@ -19,6 +19,13 @@ const runFields = {
   endedAt: isoTime.optional(),
 }
 const nextAttemptAt = isoTime.optional().describe('when a scheduled run tries again after an outage')
+const runFailure = z.object({
+  code: text,
+  message: text,
+  next: text,
+  object: text.nullable(),
+  needsLogin: z.literal(true).optional(),
+})
 const runListing = z.object({
   ...runFields,
   subject: text.optional().describe('the source or failover group'),
@@ -279,15 +286,11 @@ export const runResponse = z
       .describe(
         'sample rows of a table restore; only for an admin, and only if the server can read the disk of the worker',
       ),
-    failure: z
-      .object({
-        code: text,
-        message: text,
-        next: text,
-        object: text.nullable(),
-        needsLogin: z.literal(true).optional(),
-      })
-      .optional(),
+    failure: runFailure.optional(),
+    lastAttempt: z
+      .object({ outcome: z.enum(['failed', 'degraded']), failure: runFailure, nextAttemptAt })
+      .optional()
+      .describe('set while a scheduled run waits for the end of an outage'),
     progress: z
       .array(z.object({ phase: text, bytes: z.number(), totalBytes: z.number(), secondsLeft: z.number() }).partial())
       .optional(),

@@ -6,6 +6,7 @@
 import { mkdir, writeFile } from 'node:fs/promises'
 import { hostname } from 'node:os'
 import { join } from 'node:path'
+import type { Client } from '@temporalio/client'
 import { findProgram } from '../../scripts/toolbox/find.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { run } from '../../src/util/process/run.ts'
@@ -21,15 +22,12 @@ export const HISTORIES = join(import.meta.dirname, 'histories')
 export async function record(stage: Stage, scenario: Scenario): Promise<string> {
   const { client } = stage
   return stage.play(scenario.fakes, async () => {
-    const { type, name, input, isChild } = scenario
-    const started = await (isChild
-      ? startAsChild(client, type, name, input)
-      : client.workflow.start(type, { taskQueue: 'holdfast', workflowId: name, args: [input] }))
+    const { started, runId } = await start(client, scenario)
     await scenario.meanwhile?.(started, client)
     // A failed or cancelled run is also recorded. Its final status is checked below.
     const why = await started.result().then(() => '', rootMessage)
     const workflowId = scenario.record ?? started.workflowId
-    const handle = client.workflow.getHandle(workflowId)
+    const handle = client.workflow.getHandle(workflowId, runId)
     const ended = await until(
       async () => {
         const { status } = await handle.describe()
@@ -39,15 +37,31 @@ export async function record(stage: Stage, scenario: Scenario): Promise<string> 
     )
     const wanted = scenario.ends ?? 'COMPLETED'
     if (ended !== wanted) throw new Error(`${scenario.name} ended as ${ended}, not as ${wanted}: ${why}`)
-    return show(stage, workflowId)
+    return show(stage, workflowId, runId)
   })
+}
+
+/** Starts the run of a scenario. `runId` is the first execution of a scheduled run. */
+async function start(client: Client, { type, name, input, isChild, isScheduled }: Scenario) {
+  const options = { taskQueue: 'holdfast', workflowId: name, args: [input] }
+  if (isChild) return { started: await startAsChild(client, type, name, input) }
+  if (!isScheduled) return { started: await client.workflow.start(type, options) }
+  const schedule = await client.schedule.create({
+    scheduleId: name,
+    spec: {},
+    action: { type: 'startWorkflow', workflowType: type, ...options },
+    state: { triggerImmediately: true },
+  })
+  const findAction = async () => (await schedule.describe()).info.recentActions[0]?.action
+  const { workflow } = await until(findAction, { timeoutMs: 120_000, label: `the run of ${name}` })
+  return { started: client.workflow.getHandle(workflow.workflowId), runId: workflow.firstExecutionRunId }
 }
 
 function rootMessage(error: unknown): string {
   return error instanceof Error && error.cause ? rootMessage(error.cause) : messageOf(error)
 }
 
-async function show(stage: Stage, workflowId: string): Promise<string> {
+async function show(stage: Stage, workflowId: string, runId?: string): Promise<string> {
   const { address, namespace } = stage.temporal
   const args = [
     'workflow',
@@ -58,6 +72,7 @@ async function show(stage: Stage, workflowId: string): Promise<string> {
     namespace,
     '--workflow-id',
     workflowId,
+    ...(runId ? ['--run-id', runId] : []),
     '--output',
     'json',
   ]

@@ -13,6 +13,7 @@ import { drills } from './drills.ts'
 import { fail, failovers, lock, viewed } from './failovers.ts'
 import { importScenario } from './import.ts'
 import { notification } from './notification.ts'
+import { outages } from './outages.ts'
 import { warmStandbys } from './warm-standby.ts'
 import { createGate, FINGERPRINT, POINT, nonRetryableFailure, sourceFakes } from '../support/workflows/source.ts'
 import type { Fakes, Scenario } from '../support/workflows/stage.ts'
@@ -464,6 +465,7 @@ function points(): Scenario[] {
 
 export const scenarios = (): Scenario[] => [
   ...backups(),
+  ...outages(),
   ...recoveries(),
   ...migrations(),
   ...points(),

@@ -9,6 +9,7 @@ import { loadConfig } from '../../src/config/load.ts'
 import type { Config } from '../../src/config/schema.ts'
 import { retryNowSignal } from '../../src/contract/outage-retry.ts'
 import { createTemporalInspector } from '../../src/monitoring/status/read-temporal.ts'
+import { describeRun } from '../../src/temporal/runs/describe.ts'
 import { listWritingRuns } from '../../src/temporal/runs/writing-runs.ts'
 import { reconcileSchedules } from '../../src/temporal/schedules.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
@@ -32,6 +33,17 @@ beforeAll(async () => {
     sources: {
       orders: { ...source, schedules: { scheduled: schedule, verify: schedule }, replicas: [{ to: 'dr', schedule }] },
       users: source,
+      ...Object.fromEntries(
+        Object.entries({ shop: 'db:5432/shop', blog: 'db/blog', other: 'db:5433/other' }).map(([name, address]) => [
+          name,
+          {
+            driver: 'postgres-logical',
+            connection: `postgres://backup@${address}`,
+            repository: 'hot',
+            schedules: { logical: schedule },
+          },
+        ]),
+      ),
     },
     sets: { all: { sources: ['orders', 'users'], schedule } },
   }
@@ -137,6 +149,25 @@ test('a scheduled backup waits without a lock, is listed as failed, and tries ag
   })
 })
 
+test('a backup by hand wakes the runs of the other sources on its server, and no others', async () => {
+  const outage = createOutage('SOURCE_UNREACHABLE', ['preflight'])
+  await play(outage.fakes, async () => {
+    const [blog, other] = await Promise.all([trigger('blog/logical'), trigger('other/logical')])
+    await Promise.all([awaitPause(blog), awaitPause(other)])
+    const executions = await Promise.all([blog.describe(), other.describe()])
+    outage.isDown = false
+    const options = { taskQueue: 'holdfast', workflowId: 'same-server', args: [{ source: 'shop' }] }
+    await stage.client.workflow.execute('backup', options)
+    const wasWoken = async ({ workflowId, runId }: (typeof executions)[number]) => {
+      const { events } = await stage.client.workflow.getHandle(workflowId, runId).fetchHistory()
+      return events?.some((event) => event.workflowExecutionSignaledEventAttributes?.signalName === 'retryNow')
+    }
+    expect(await Promise.all(executions.map(wasWoken))).toEqual([true, false])
+    await other.signal(retryNowSignal)
+    await Promise.all([blog.result(), other.result()])
+  })
+})
+
 test('a scheduled backup that succeeds, or whose login is refused, does not ask its schedule', async () => {
   const preflight: Fakes[string] = async ({ source }) => {
     if (source === 'users') throw nonRetryableFailure('SOURCE_UNREACHABLE', 'password authentication failed')
@@ -181,7 +212,14 @@ test('the deadline is the next run, or the end of the backup window if that is e
     })
 
     // A pause of the schedule ends the run with its error, and the time of the failure stays.
+    const lastAttempt = { outcome: 'failed', failure: { code: 'STORE_UNREACHABLE' } }
+    const describe = async () => (await describeRun(stage.client, run.workflowId)).lastAttempt
+    expect(await describe()).toMatchObject({ ...lastAttempt, nextAttemptAt: paused.nextAttemptAt })
     await schedule.pause()
+    await expect.poll(describe, { timeout: 20_000 }).toMatchObject({ ...lastAttempt, nextAttemptAt: undefined })
+    await expect
+      .poll(async () => (await listRun(run.workflowId))[0]?.nextAttemptAt, { timeout: 20_000 })
+      .toBeUndefined()
     await run.signal(retryNowSignal)
     expect(await failureOf(run.result())).toMatchObject({ code: 'STORE_UNREACHABLE' })
     await expect

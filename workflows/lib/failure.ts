@@ -20,6 +20,7 @@ import {
   messageOf,
   readFailureParts,
 } from '../../src/core/errors.ts'
+import { isOutageError } from '../../src/core/outage-causes.ts'
 import { quoteShellArg } from '../../src/core/shell.ts'
 import { describeTimeout, formatWorkerAdvice } from '../../src/core/timeouts.ts'
 import { isScheduledRun } from './run-context.ts'
@@ -61,9 +62,6 @@ export interface RootFailure {
   isOutage: boolean
 }
 
-/** These codes also cover a refused login or certificate, but such an error is not retryable. */
-const UNREACHABLE_CODES = ['SOURCE_UNREACHABLE', 'STORE_UNREACHABLE']
-
 /** Temporal's failure of an activity does not name its task queue. */
 const hostsOfFailures = new WeakMap<object, string>()
 
@@ -87,8 +85,7 @@ export function rootFailure(error: unknown): RootFailure {
   if (cause instanceof ApplicationFailure) {
     const { reason, next, ...details } = readFailureParts(cause)
     const code = cause.type ?? 'FAILED'
-    const isUnreachable = UNREACHABLE_CODES.includes(code) && (!cause.nonRetryable || details.isSilent === true)
-    const isOutage = details.isOutage ?? (isUnreachable || code === 'WORKER_UNREACHABLE')
+    const isOutage = isOutageError({ code, retryable: !cause.nonRetryable, details })
     return { code, message: cause.message, reason, next, details, isOutage }
   }
   const describe = (code: string, message: string, next?: string) => ({
@@ -97,7 +94,7 @@ export function rootFailure(error: unknown): RootFailure {
     reason: message,
     next,
     details: {},
-    isOutage: code === 'WORKER_UNREACHABLE',
+    isOutage: isOutageError({ code, retryable: true }),
   })
   if (cause instanceof TimeoutFailure) {
     const { code, reason, next } = describeTimeout(cause.timeoutType, step, host)

@@ -1,13 +1,20 @@
 /** Implements `run`, which shows and follows workflow runs, and sends operator actions such as approve or pause. */
 import type { Client } from '@temporalio/client'
 import type { OptionValues } from 'commander'
+import { formatNextAttempt } from '../../monitoring/status/failed-runs.ts'
 import { listRunCommands } from '../../contract/run-commands.ts'
 import { type RunView, UPDATES } from '../../contract/updates-and-signals.ts'
 import { errors, EXIT } from '../../core/errors.ts'
 import { printable } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { cancelRun, confirmRun, updateRun } from '../../temporal/runs/control.ts'
-import { describeRun, describeRunNow, formatProgress, type RunOrigin } from '../../temporal/runs/describe.ts'
+import {
+  describeRun,
+  describeRunNow,
+  formatProgress,
+  type RunDescription,
+  type RunOrigin,
+} from '../../temporal/runs/describe.ts'
 import { formatConfirmCommand, formatDecision } from '../../results/format-decision.ts'
 import { formatWarnings, formatWorkflowResult } from '../../results/format-result.ts'
 import { awaitWorker } from '../await-worker.ts'
@@ -152,13 +159,14 @@ async function showRun(context: CommandContext, { run }: OptionValues): Promise<
     result: _,
     ...description
   } = await withTemporalClient(context, (client) => describeRunNow(client, run))
-  const { status, origin, failure, viewProblem, progress = [] } = description
+  const { status, origin, failure, lastAttempt, viewProblem, progress = [] } = description
   const decision = view?.decision
   const commands = view ? listRunCommands(run, view) : []
   context.output.result({ ...description, started: startedAt, ended: endedAt, ...view, commands }, [
-    `${run}: ${failure?.code === 'CONFIRM_EXPIRED' ? 'EXPIRED' : status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
+    `${run}: ${failure?.code === 'CONFIRM_EXPIRED' ? 'EXPIRED' : lastAttempt ? 'WAITING' : status}, ${endedAt === undefined ? `since ${startedAt}` : `ended ${endedAt}`}`,
     origin && formatOrigin(origin),
     ...(failure ? [`${failure.code}: ${failure.message}`, `next: ${failure.next}`] : []),
+    ...(lastAttempt ? formatLastAttempt(lastAttempt) : []),
     ...(view ? formatRunView(view) : [`Cannot read its steps: ${viewProblem}`]),
     ...progress.map(formatProgress).filter(Boolean),
     ...(decision ? formatDecision(decision) : []),
@@ -169,6 +177,12 @@ async function showRun(context: CommandContext, { run }: OptionValues): Promise<
 
 const formatOrigin = ({ startedBy, schedule, parent, reason }: RunOrigin): string =>
   `started by ${startedBy ?? (schedule ? `the schedule ${schedule}` : (parent ?? 'an unknown client'))}${reason ? `: ${printable(reason)}` : ''}`
+
+const formatLastAttempt = (attempt: NonNullable<RunDescription['lastAttempt']>): string[] => [
+  `The last attempt ${attempt.outcome === 'failed' ? 'failed' : 'was incomplete'}: ${attempt.failure.code}: ${attempt.failure.message}`,
+  formatNextAttempt(attempt) ?? 'There is no further attempt, because its schedule is paused.',
+  `next: ${attempt.failure.next}`,
+]
 
 function formatRunView(view: RunView): string[] {
   return [

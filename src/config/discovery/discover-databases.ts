@@ -13,7 +13,7 @@ import {
   listOrdinarySources,
 } from './server-sources.ts'
 import { errors, hasErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
-import { findOutageCause, type OutageKind } from '../../core/outage-causes.ts'
+import { findOutageCause, isOutageError, type OutageKind } from '../../core/outage-causes.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
@@ -65,7 +65,7 @@ export async function discoverDatabases(
     } catch (error) {
       if (hasErrorCode(error, 'BUSY')) config = await loadInventories(config)
       else problems.push(`${name}: ${messageOf(error)}`)
-      const cause = error instanceof HoldfastError ? findOutageCause(error) : undefined
+      const cause = error instanceof HoldfastError ? findOutageCause(error.code, isOutageError(error)) : undefined
       if (cause?.kind && cause.isCertain) outages[name] = cause.kind
     }
   }

@@ -3,6 +3,7 @@
  * I/O.
  */
 import { formatLocalTime } from '../../core/format.ts'
+import { isRepositoryOutage } from '../../core/outage-causes.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { FailedWalReplay } from '../../core/wal/wal-replay.ts'
 import type { DrillStatus } from './drills.ts'
@@ -49,9 +50,23 @@ export const findLastCheckOrRunEnd = (runs: readonly RunListing[], type: string,
     .filter((run) => run.type === 'checkRepository' || (run.type === type && run.subject === source))
     .reduce((last, { endedAt = '' }) => (endedAt > last ? endedAt : last), '')
 
-/** Returns the time at which the run with this workflow ID tries again, if it waits for the end of an outage. */
-export function findNextAttempt(runs: readonly RunListing[], run?: string): { nextAttemptAt: string } | undefined {
-  const nextAttemptAt = run && runs.find(({ workflowId }) => workflowId === run)?.nextAttemptAt
+/** The problems of a repository that stand for the failed backups of its sources. */
+const REPOSITORY_OUTAGES = ['repositoryUnreachable', 'repositoryMismatch']
+
+/**
+ * Returns the time at which the run of a health problem tries again, if it waits for the end of an outage. For the
+ * outage of a repository, that is the earliest attempt among the affected sources.
+ */
+export function findNextAttempt(
+  runs: readonly RunListing[],
+  { code, run, affects }: { code: string; run?: string; affects: readonly string[] },
+): { nextAttemptAt: string } | undefined {
+  const waitsForRepository = ({ subject = '', failure }: RunListing) =>
+    failure !== undefined && isRepositoryOutage(failure.code) && affects.includes(subject)
+  const waiting = REPOSITORY_OUTAGES.includes(code)
+    ? runs.filter(waitsForRepository)
+    : [run === undefined ? undefined : runs.find(({ workflowId }) => workflowId === run)]
+  const [nextAttemptAt] = waiting.flatMap((listed) => listed?.nextAttemptAt ?? []).sort()
   return nextAttemptAt ? { nextAttemptAt } : undefined
 }
 

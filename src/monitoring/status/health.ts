@@ -50,7 +50,7 @@ export interface HealthReason {
   remedy?: Remedy
   /** Workflow ID of the failed run, if a run is the cause. */
   run?: string
-  /** The ISO time at which `run` tries again, if it waits for the end of an outage. */
+  /** The ISO time at which `run`, or the first run that waits for this repository, tries again after an outage. */
   nextAttemptAt?: string
   /** ID of the recovery point, if its failed verification is the cause. */
   recoveryPoint?: string
@@ -80,7 +80,11 @@ export function assessHealth(observed: Observations, now = Date.parse(observed.a
   const found = [...findReasons(observed, now)]
     .map(({ affects, ...reason }) => ({
       affects: new Set(affects),
-      reason: { ...reason, health: REASONS[reason.code].health, ...findNextAttempt(observed.runs, reason.run) },
+      reason: {
+        ...reason,
+        health: REASONS[reason.code].health,
+        ...findNextAttempt(observed.runs, { ...reason, affects }),
+      },
     }))
     .sort((a, b) => compareHealth(a.reason, b.reason))
   const toVerdict = (problems: typeof found): HealthVerdict => ({

@@ -5,7 +5,7 @@ import { WORKFLOWS } from '../../contract/inputs.ts'
 import { viewQuery } from '../../contract/updates-and-signals.ts'
 import type { WorkflowResult } from '../../contract/results.ts'
 import { type RunPhase, SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
-import { ERRORS, type ErrorCode, HoldfastError, messageOf } from '../../core/errors.ts'
+import { HoldfastError, messageOf } from '../../core/errors.ts'
 import {
   addObservation,
   buildGroupOverview,
@@ -23,8 +23,7 @@ import { findStall } from '../../temporal/liveness.ts'
 import { readNotices } from '../../temporal/notices.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
-import { createFailure } from '../../temporal/runs/plain-failure.ts'
-import { readInterruptedAttempt } from '../../temporal/runs/waiting-runs.ts'
+import { readInterruptedAttempt, toAttemptFailure } from '../../temporal/runs/waiting-runs.ts'
 import { inspectQueues } from '../../temporal/task-queues.ts'
 import { inspectSchedules } from './schedule-health.ts'
 import { WARM_STANDBY_TYPES } from '../../contract/warm-standby.ts'
@@ -149,7 +148,7 @@ export function createTemporalInspector(
       listRuns(client, `${FAILED_RUNS_QUERY} AND StartTime > '${new Date(now - WEEK_MS).toISOString()}'`, MAX_FAILURES),
       Array.fromAsync(client.schedule.list()),
     ])
-    const runs = addNextAttempts(found.flat()).sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
+    const runs = addNextAttempts(found.flat(), summaries).sort((a, b) => (a.startedAt < b.startedAt ? 1 : -1))
     const failures = ended.filter(({ outcome }) => outcome !== 'cancelled' && outcome !== 'skipped')
     const [schedules, queues, keys, notices, stalledSince, workerPrograms, differing] = await Promise.all([
       inspectSchedules(client, config, summaries, now, runs),
@@ -264,16 +263,23 @@ function listAttempts(info: WorkflowExecutionInfo): RunListing[] {
   const run = toRunListing(info)
   const attempt = readInterruptedAttempt(info)
   if (!attempt) return [run]
-  const { outcome, startedAt, endedAt, nextAttemptAt, failure } = attempt
-  const { code, reason, ...parts } = failure
-  const cause = createFailure(code in ERRORS ? (code as ErrorCode) : 'UNEXPECTED', reason, parts)
-  const interrupted = { ...run, runId: attempt.runId, outcome, startedAt, endedAt, failure: cause }
+  const { outcome, startedAt, endedAt, nextAttemptAt } = attempt
+  const interrupted = { ...run, runId: attempt.runId, outcome, startedAt, endedAt, failure: toAttemptFailure(attempt) }
   if (attempt.runId === info.runId) return [run.endedAt ? interrupted : { ...interrupted, nextAttemptAt }]
   return ['success', 'degraded', 'failed'].includes(run.outcome) ? [run] : [run, interrupted]
 }
 
-/** Gives the failed children of a waiting run, such as the backups of a set, the time of its next attempt. */
-function addNextAttempts(runs: RunListing[]): RunListing[] {
+/**
+ * Gives the failed children of a waiting run, such as the backups of a set, the time of its next attempt. The run of a
+ * paused schedule has none.
+ */
+function addNextAttempts(listed: RunListing[], schedules: readonly ScheduleSummary[]): RunListing[] {
+  const paused = new Set(
+    schedules.flatMap(({ state, info }) =>
+      state.paused ? info.recentActions.map(({ action }) => action.workflow.workflowId) : [],
+    ),
+  )
+  const runs = listed.map((run) => (paused.has(run.workflowId) ? { ...run, nextAttemptAt: undefined } : run))
   const waiting = new Map(runs.flatMap((run) => (run.nextAttemptAt ? [[run.workflowId, run.nextAttemptAt]] : [])))
   return runs.map((run) => {
     const nextAttemptAt = waiting.get(run.workflowId.replace(/(\/replicas)?\/[^/]+$/, ''))

@@ -172,11 +172,13 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
 
 function repositoryMismatchError(
   { name: location, capabilities }: Store,
-  { name, id }: ExpectedRepository,
+  { name, id, canBeUnmounted }: ExpectedRepository,
   found: string | undefined,
 ): HoldfastError {
+  // An unmounted disk leaves an empty folder, and a scheduled run waits for its return.
+  const details = canBeUnmounted && id !== undefined && found === undefined ? { isOutage: true } : {}
   const refuse = (reason: string, next: string) =>
-    errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next })
+    errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next, details })
   const otherAdvice = capabilities.isObjectStorage ? 'look for deleted objects' : 'mount its disk'
   const checkLocation = `${capabilities.hasVersions ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : otherAdvice}, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`

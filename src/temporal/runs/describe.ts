@@ -14,6 +14,7 @@ import { formatClientName } from '../../core/person-names.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type Failure, toFailure } from './convert-failure.ts'
+import { readInterruptedAttempt, toAttemptFailure } from './waiting-runs.ts'
 import type { WarmStandbyState } from '../../contract/warm-standby.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
 
@@ -71,6 +72,8 @@ export interface RunDescription extends Pick<RunListing, 'workflowId' | 'type' |
   input?: Record<string, unknown>
   origin?: RunOrigin
   failure?: Failure
+  /** Set while a scheduled run waits for the end of an outage. `nextAttemptAt` is absent if its schedule is paused. */
+  lastAttempt?: { outcome: 'failed' | 'degraded'; failure: Failure; nextAttemptAt?: string }
   /** The workflow result, with the shape that src/contract/results.ts defines for the type. */
   result?: unknown
   /** Sample rows of a table restore. Only the server adds them, for a user who may see rows. */
@@ -101,7 +104,7 @@ export async function describeRun(client: Client, run: string): Promise<RunDescr
   requireHoldfastRun(type, run)
   const isRunning = status.name === 'RUNNING'
   const [end, { view, viewProblem }, start, pending] = await Promise.all([
-    isRunning ? {} : readOutcome(handle),
+    isRunning ? readLastAttempt(client, description) : readOutcome(handle),
     queryView(client, handle),
     readStart(client, description),
     isRunning ? readProgressWithChildren(client, description) : [],
@@ -200,6 +203,18 @@ async function readProgressWithChildren(
     return child ? readProgressWithChildren(client, child) : []
   })
   return [...readActivityProgress(run), ...(await Promise.all(children)).flat()]
+}
+
+async function readLastAttempt(
+  client: Client,
+  run: WorkflowExecutionDescription,
+): Promise<Pick<RunDescription, 'lastAttempt'>> {
+  const attempt = readInterruptedAttempt(run)
+  if (attempt?.runId !== run.runId) return {}
+  const schedule = client.schedule.getHandle(String(run.searchAttributes['TemporalScheduledById']?.[0]))
+  const isPaused = (await schedule.describe().catch(() => undefined))?.state.paused
+  const nextAttemptAt = isPaused ? undefined : attempt.nextAttemptAt
+  return { lastAttempt: { outcome: attempt.outcome, failure: toAttemptFailure(attempt), nextAttemptAt } }
 }
 
 /** Reads the result or failure from the workflow history, which needs no worker. */

@@ -1,7 +1,9 @@
 /** Finds and wakes the scheduled runs that wait for the end of an outage. */
 import type { Client, WorkflowExecutionInfo } from '@temporalio/client'
 import { ATTEMPT_MEMO_KEY, type InterruptedAttempt, retryNowSignal } from '../../contract/outage-retry.ts'
+import { ERRORS, type ErrorCode } from '../../core/errors.ts'
 import { ignoreMissingWorkflow } from '../group-watch.ts'
+import { createFailure } from './plain-failure.ts'
 
 /** Uses no custom search attribute, because `apply` may not have registered them yet. */
 const OPEN_RUNS_QUERY = `ExecutionStatus = 'Running' AND WorkflowType IN ('backup', 'backupSet', 'verifyRestore', 'replicate')`
@@ -10,6 +12,10 @@ const OPEN_RUNS_QUERY = `ExecutionStatus = 'Running' AND WorkflowType IN ('backu
 export const readInterruptedAttempt = ({ memo }: Pick<WorkflowExecutionInfo, 'memo'>) =>
   memo?.[ATTEMPT_MEMO_KEY] as InterruptedAttempt | undefined
 
+/** Returns the error that has interrupted an attempt. */
+export const toAttemptFailure = ({ failure: { code, reason, ...parts } }: InterruptedAttempt) =>
+  createFailure(code in ERRORS ? (code as ErrorCode) : 'UNEXPECTED', reason, parts)
+
 /**
  * Ends the pause of the selected waiting runs. Each then tries again, or ends if its schedule is paused or gone.
  *
@@ -17,12 +23,12 @@ export const readInterruptedAttempt = ({ memo }: Pick<WorkflowExecutionInfo, 'me
  */
 export async function endRetryPauses(
   { workflow }: Client,
-  isSelected: (scheduleId: string, code: string) => boolean,
+  isSelected: (scheduleId: string, code: string) => boolean | Promise<boolean>,
 ): Promise<void> {
   for (const run of await Array.fromAsync(workflow.list({ query: OPEN_RUNS_QUERY }))) {
     const attempt = readInterruptedAttempt(run)
     const scheduleId = String(run.searchAttributes['TemporalScheduledById']?.[0])
-    if (attempt?.runId === run.runId && isSelected(scheduleId, attempt.failure.code))
+    if (attempt?.runId === run.runId && (await isSelected(scheduleId, attempt.failure.code)))
       await workflow.getHandle(run.workflowId, run.runId).signal(retryNowSignal).catch(ignoreMissingWorkflow)
   }
 }

@@ -177,8 +177,9 @@ function renderAbort({ workflowId, type, view, origin }: RunDescription, context
 }
 
 function renderFailure(run: RunDescription, context: FormContext): string {
-  if (!run.failure) return ''
-  const { code, message, next } = run.failure
+  const failure = run.failure ?? run.lastAttempt?.failure
+  if (!failure) return ''
+  const { code, message, next } = failure
   const cause = paragraphs(message.split('\n'))
   if (code in ENDINGS)
     return notice('neutral', undefined, [

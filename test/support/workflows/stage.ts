@@ -39,10 +39,12 @@ export interface Scenario {
   meanwhile?(run: WorkflowHandle, client: Client): Promise<void>
   /** If set, the run is started as a child, as an internal workflow requires. */
   isChild?: true
+  /** If set, a schedule starts the run, and its first execution is recorded. */
+  isScheduled?: true
   /** Workflow ID to record instead of the started run, such as that of a lock. */
   record?: string
   /** Expected final status of the recorded run. Defaults to COMPLETED. */
-  ends?: 'FAILED' | 'CANCELLED'
+  ends?: 'FAILED' | 'CANCELLED' | 'CONTINUED_AS_NEW'
 }
 
 /** Registers a new namespace with Holdfast's search attributes, and returns a client for it. */

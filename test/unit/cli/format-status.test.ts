@@ -1,9 +1,9 @@
 import { describe, expect, it } from 'vitest'
-import { formatSourceTable, formatRecoveryWindows } from '../../../src/cli/format-status.ts'
+import { formatSourceTable, formatRecoveryWindows, formatVerdict } from '../../../src/cli/format-status.ts'
 import { buildSourceFacts } from '../../../src/monitoring/status/overview.ts'
 import { computeSourceStatus } from '../../../src/monitoring/status/recovery-objectives.ts'
 import type { PointSummary } from '../../../src/core/records/schemas.ts'
-import { overviewOf, well } from '../../support/notifications.ts'
+import { minutesLater, overviewOf, runOf, well } from '../../support/notifications.ts'
 
 const NOW = Date.parse('2026-01-15T12:00:00Z')
 const point = (hoursAgo: number, good = false, source = 'orders'): PointSummary => {
@@ -104,4 +104,31 @@ it('does not count a safety backup as fresh or verified, because a restore would
     verified: { id: old.id },
     lossSeconds: 30 * 3600,
   })
+})
+
+it('the verdict shows one of many waiting runs, and every failure that is not tried again', () => {
+  const names = ['a', 'b', 'c', 'd', 'refused']
+  const runs = names.map((subject, index) =>
+    runOf('backup', { workflowId: subject, subject, nextAttemptAt: index < 4 ? minutesLater(9 - index) : undefined }),
+  )
+  const sources = names.map((source) => ({ ...well, source, failedBackup: source }))
+  expect(formatVerdict(overviewOf({ runs, sources }))).toEqual([
+    'FAILING d: the last backup failed',
+    expect.stringContaining('The next attempt is at'),
+    '  3 more runs have failed, and will try again: a, b, c',
+    '  next: holdfast run show d',
+    'FAILING refused: the last backup failed',
+    '  next: holdfast run show refused',
+    '5 of 5 sources need attention.',
+  ])
+})
+
+it('the verdict says when the backups that wait for a repository try again', () => {
+  const failure = { code: 'STORE_UNREACHABLE', message: 'refused', next: '', object: null, exitCode: 1 }
+  const runs = [runOf('backup', { failure, nextAttemptAt: minutesLater(1) })]
+  const sources = [{ ...well, isUnknown: true as const }]
+  expect(formatVerdict(overviewOf({ runs, sources, unreachable: { hot: 'refused' } })).slice(0, 2)).toEqual([
+    'UNKNOWN The repository hot does not answer: refused',
+    expect.stringContaining('The next attempt is at'),
+  ])
 })

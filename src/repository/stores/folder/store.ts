@@ -8,7 +8,15 @@ import { randomBytes } from 'node:crypto'
 import { createReadStream } from 'node:fs'
 import { link, open, readdir, readFile, rename, rm, rmdir, stat, writeFile } from 'node:fs/promises'
 import { dirname, join, resolve } from 'node:path'
-import { type ErrorCode, hasErrnoCode, HoldfastError, ignoreErrno, messageOf } from '../../../core/errors.ts'
+import {
+  amendError,
+  type ErrorCode,
+  hasErrnoCode,
+  hasErrorCode,
+  HoldfastError,
+  ignoreErrno,
+  messageOf,
+} from '../../../core/errors.ts'
 import { inspectFileSystem, silentMountError } from '../../../util/filesystem/mounts.ts'
 import { run } from '../../../util/process/run.ts'
 import { syncFolder, writeSynced } from '../../../util/filesystem/durable-files.ts'
@@ -43,7 +51,10 @@ export async function createFolderStore(path: string): Promise<Store> {
   const mountHint = 'mount the disk that holds it. To create a new repository: holdfast repository init <name>'
   const requireResponsive = createMountGuard(root)
   await requireResponsive()
-  await stat(root).catch(failedTo('open', root, mountHint))
+  await stat(root).catch((cause: unknown) => {
+    const error = toFolderStoreError(cause, 'open', root, mountHint)
+    throw hasErrorCode(error, 'NOT_FOUND') ? amendError(error, { details: { isOutage: true } }) : error
+  })
   const toFilePath = async (key: string) => {
     validateObjectKey(key)
     await requireResponsive()

@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import { locateServers } from '../../../../activities/notify/read-causes.ts'
+import { locateServers } from '../../../../src/config/server-address.ts'
 import type { NotificationMessage, NotifyState } from '../../../../src/contract/notify.ts'
 import { findOutageCause } from '../../../../src/core/outage-causes.ts'
 import { planNotifications } from '../../../../src/monitoring/notify/due-messages.ts'
@@ -15,9 +15,9 @@ const SOURCES = {
   ...Object.fromEntries(DATABASES.map((name) => [name, dump(`postgres://backup@pg/${name}`)])),
   alone: dump('host=pg port=5433 dbname=alone'),
 }
-const SERVER_DOWN = findOutageCause({ code: 'SOURCE_UNREACHABLE', retryable: true })
-const WRONG_PASSWORD = findOutageCause({ code: 'SOURCE_UNREACHABLE', retryable: false })
-const STORE_DOWN = findOutageCause({ code: 'STORE_UNREACHABLE', retryable: true })
+const SERVER_DOWN = findOutageCause('SOURCE_UNREACHABLE', true)
+const WRONG_PASSWORD = findOutageCause('SOURCE_UNREACHABLE', false)
+const STORE_DOWN = findOutageCause('STORE_UNREACHABLE', true)
 const OVERDUE = { fresh: false, ageHours: 26 }
 
 interface SourceState extends Partial<SourceFacts> {
