@@ -61,7 +61,11 @@ export const formatRetiredSources = (sources: readonly string[] = []): string | 
  * Formats each health problem with the command that fixes it, followed by a one-sentence summary of the overall health.
  */
 export function formatVerdict(overview: Overview): string[] {
-  const reasons = overview.reasons.filter((reason) => !isGroupAlarm(reason))
+  const findCause = ({ run }: HealthReason) =>
+    overview.runs.find(({ workflowId, failure }) => workflowId === run && failure)?.failure?.message
+  const reasons = overview.reasons
+    .filter((reason) => !isGroupAlarm(reason))
+    .map((reason) => ({ ...reason, detail: reason.detail ?? findCause(reason) }))
 
   // An outage makes the runs of many sources wait, and their entries would hide all other problems.
   const groups = Map.groupBy(reasons, (reason) => (reason.run && reason.nextAttemptAt ? reason.code : reason))

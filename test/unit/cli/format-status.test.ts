@@ -107,13 +107,18 @@ it('does not count a safety backup as fresh or verified, because a restore would
 })
 
 it('the verdict shows one of many waiting runs, and every failure that is not tried again', () => {
+  const failure = { code: 'SOURCE_UNREACHABLE', message: 'no answer', next: '', object: null, exitCode: 1 }
   const names = ['a', 'b', 'c', 'd', 'refused']
   const runs = names.map((subject, index) =>
-    runOf('backup', { workflowId: subject, subject, nextAttemptAt: index < 4 ? minutesLater(9 - index) : undefined }),
+    runOf('backup', {
+      workflowId: subject,
+      subject,
+      ...(index < 4 && { failure, nextAttemptAt: minutesLater(9 - index) }),
+    }),
   )
   const sources = names.map((source) => ({ ...well, source, failedBackup: source }))
   expect(formatVerdict(overviewOf({ runs, sources }))).toEqual([
-    'FAILING d: the last backup failed',
+    'FAILING d: the last backup failed: no answer',
     expect.stringContaining('The next attempt is at'),
     '  3 more runs have failed, and will try again: a, b, c',
     '  next: holdfast run show d',
