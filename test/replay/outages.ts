@@ -2,7 +2,7 @@
 import type { WorkflowHandle } from '@temporalio/client'
 import { ApplicationFailure } from '@temporalio/common'
 import { retryNowSignal } from '../../src/contract/outage-retry.ts'
-import { readInterruptedAttempt } from '../../src/temporal/runs/waiting-runs.ts'
+import { readInterruptedAttempt } from '../../src/temporal/runs/interrupted-attempt.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { sourceFakes } from '../support/workflows/source.ts'
 import type { Fakes, Scenario } from '../support/workflows/stage.ts'

@@ -14,7 +14,7 @@ import { formatClientName } from '../../core/person-names.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import type { Progress } from '../../core/progress.ts'
 import { type Failure, toFailure } from './convert-failure.ts'
-import { readInterruptedAttempt, toAttemptFailure } from './waiting-runs.ts'
+import { readInterruptedAttempt, toAttemptFailure } from './interrupted-attempt.ts'
 import type { WarmStandbyState } from '../../contract/warm-standby.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
 

@@ -1,20 +1,11 @@
 /** Finds and wakes the scheduled runs that wait for the end of an outage. */
-import type { Client, WorkflowExecutionInfo } from '@temporalio/client'
-import { ATTEMPT_MEMO_KEY, type InterruptedAttempt, retryNowSignal } from '../../contract/outage-retry.ts'
-import { ERRORS, type ErrorCode } from '../../core/errors.ts'
+import type { Client } from '@temporalio/client'
+import { retryNowSignal } from '../../contract/outage-retry.ts'
 import { ignoreMissingWorkflow } from '../group-watch.ts'
-import { createFailure } from './plain-failure.ts'
+import { readInterruptedAttempt } from './interrupted-attempt.ts'
 
 /** Uses no custom search attribute, because `apply` may not have registered them yet. */
 const OPEN_RUNS_QUERY = `ExecutionStatus = 'Running' AND WorkflowType IN ('backup', 'backupSet', 'verifyRestore', 'replicate')`
-
-/** Returns the last attempt of a run that an outage has interrupted, if any. */
-export const readInterruptedAttempt = ({ memo }: Pick<WorkflowExecutionInfo, 'memo'>) =>
-  memo?.[ATTEMPT_MEMO_KEY] as InterruptedAttempt | undefined
-
-/** Returns the error that has interrupted an attempt. */
-export const toAttemptFailure = ({ failure: { code, reason, ...parts } }: InterruptedAttempt) =>
-  createFailure(code in ERRORS ? (code as ErrorCode) : 'UNEXPECTED', reason, parts)
 
 /**
  * Ends the pause of the selected waiting runs. Each then tries again, or ends if its schedule is paused or gone.

@@ -2,7 +2,7 @@
 import type { Client } from '@temporalio/client'
 import type { WorkflowType } from '../../contract/inputs.ts'
 import { SEARCH_ATTRIBUTES } from '../../contract/search-attributes.ts'
-import { readInterruptedAttempt } from './waiting-runs.ts'
+import { readInterruptedAttempt } from './interrupted-attempt.ts'
 
 /**
  * Whether a workflow, or a child that it starts later, writes to a repository. The audit record does not count, because
