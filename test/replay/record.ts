@@ -37,7 +37,9 @@ export async function record(stage: Stage, scenario: Scenario): Promise<string> 
     )
     const wanted = scenario.ends ?? 'COMPLETED'
     if (ended !== wanted) throw new Error(`${scenario.name} ended as ${ended}, not as ${wanted}: ${why}`)
-    return show(stage, workflowId, runId)
+    const history = await show(stage, workflowId, runId)
+    // A schedule appends the time to the workflow ID, but a history is replayed under the name of its scenario.
+    return scenario.isScheduled ? history.replaceAll(workflowId, scenario.name) : history
   })
 }
 

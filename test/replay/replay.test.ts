@@ -99,7 +99,9 @@ test('recorded histories contain no identity of the recording machine', () => {
     )
     expect(identities, name).not.toEqual([])
     expect(
-      [...new Set(identities)].filter((identity) => identity !== '1@worker' && identity !== 'history-service'),
+      [...new Set(identities)].filter(
+        (identity) => !/^(1@worker|history-service|temporal-scheduler-default-[\w-]+)$/.test(identity ?? ''),
+      ),
       name,
     ).toEqual([])
   }
