@@ -177,6 +177,7 @@ export async function openLedger() {
         repository,
         binDir,
         osUser,
+        retention: { keepWithin: '1d' },
       }
       config.sources['all-databases'].allDatabases = { exclude: ['nexus*'] }
       config.sources.nexus = {
