@@ -51,7 +51,7 @@ const UNAVAILABLE_REPOSITORY_CODES = [
 /**
  * Backs up a source as one recovery point, or as one for each pgBackRest repository. If the source's own repository is
  * unavailable, the backup goes to a replica repository. That fallback, and any failure after a recovery point is
- * published, make the run degraded instead of failed. A scheduled backup tries again after an outage.
+ * published, make the run degraded instead of failed. A scheduled backup retries after an outage.
  *
  * @throws BUSY if another run holds the source. A scheduled backup waits instead.
  * @throws WINDOW_CLOSED if a scheduled backup does not finish within its backup window.

@@ -33,7 +33,7 @@ interface ReplicationJob {
  * Copies the selected recovery points to each replica repository that lacks them. Then verifies the new replicas and
  * applies each repository's retention rules. Backups that went to a replica repository during an outage are copied to
  * the source's own repository. The outcome is degraded if only some repositories or recovery points fail. A
- * scheduled replication tries again after an outage.
+ * scheduled replication retries after an outage.
  */
 export const replicate = defineRetriedWorkflow('replicate', {
   kind: 'replicate',
@@ -199,7 +199,7 @@ async function replicateTo(
   return toRetrieve.map((point) => ({ source, ...point }))
 }
 
-/** Like `tolerate`, but a scheduled replication also tries again if the failure is an outage. */
+/** Like `tolerate`, but a scheduled replication also retries if the failure is an outage. */
 const tolerateAndRetry = (handle: (failure: RootFailure) => void) =>
   tolerate((failure) => {
     noteOutage({ failure })

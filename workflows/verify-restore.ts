@@ -17,7 +17,7 @@ import { type Run, unlessEmpty } from './lib/run-state.ts'
 /**
  * Verifies a recovery point and records the result. At the depths `restore` and `full`, the recovery point is restored
  * to an isolated scratch instance. That instance is removed afterwards unless `keep` is set. For a base backup, the
- * archived WAL is then replayed as well. A scheduled verification tries again after an outage.
+ * archived WAL is then replayed as well. A scheduled verification retries after an outage.
  *
  * @throws VERIFY_FAILED if a check or the replay fails. After any failure of the replay, the error has the detail
  *   `isPointVerified`.

@@ -77,7 +77,7 @@ export function formatVerdict(overview: Overview): string[] {
 
 const MAX_LISTED_WAITING_RUNS = 3
 
-/** Formats the problem of the run that tries again first, and only names the others. */
+/** Formats the problem of the run that retries first, and only names the others. */
 function formatWaitingRuns(reasons: readonly HealthReason[]): string[] {
   const first = reasons.reduce((a, b) => (String(b.nextAttemptAt) < String(a.nextAttemptAt) ? b : a))
   const others = reasons.filter((reason) => reason !== first).map(({ subject = '' }) => subject)

@@ -278,7 +278,7 @@ export const getMemberName = (member: string | { name: string }): string =>
 /** The source with which `holdfast init` backs up the configuration file. */
 export const CONFIG_SOURCE = 'holdfast-config'
 
-/** Returns the section `events` of a source, or undefined if the source is no event store. */
+/** Returns the section `events` of a source, or undefined if the source is not an event store. */
 export function findEventsConfig(config: Config, source: string): EventsConfig | undefined {
   const settings = config.sources[source]
   return settings && 'events' in settings ? settings.events : undefined

@@ -10,7 +10,7 @@ export const person = z
   .string()
   .min(1, 'specify the name of a person, like ana')
   .describe('who starts the run; not authenticated')
-/** The requester in a run whose input names nobody. Its audit record has the identity of the Temporal client. */
+/** The requester in a run whose input has no name. Its audit record has the identity of the Temporal client. */
 export const UNKNOWN_REQUESTER = 'unknown'
 export const optionalPerson = person.default(UNKNOWN_REQUESTER)
 export const reason = z.string().min(1, 'specify a reason, which is stored in the audit log')

@@ -79,7 +79,7 @@ export interface IncidentText {
   owner?: string
 }
 
-/** What the incident of a server or repository remembers from one check to the next. */
+/** The state that the incident of a server or repository keeps from one check to the next. */
 export interface OutageState {
   /** When the outage was last seen to affect each source (ISO 8601). */
   affectedAt: Record<string, string>

@@ -5,7 +5,7 @@ import type { RunPhase } from './search-attributes.ts'
 /** The phase of a run between two attempts. */
 export const RETRY_PHASE = 'waiting for the next attempt' satisfies RunPhase
 
-/** Ends the pause of a waiting run. The run then checks its schedule, and tries again. */
+/** Ends the pause of a waiting run. The run then checks its schedule, and retries. */
 export const retryNowSignal = defineSignal('retryNow')
 
 /** The memo key of {@link InterruptedAttempt}. Listings include the memo, so the status needs no query. */

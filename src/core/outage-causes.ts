@@ -1,7 +1,7 @@
 /** Decides whether a failure is an outage, and whether other sources share its cause. */
 import type { FailureParts } from './errors.ts'
 
-/** What several sources can share: the server that has their data, or a repository. */
+/** A resource that several sources can share: the server that has their data, or a repository. */
 export type OutageKind = 'server' | 'repository'
 
 /** The part of the installation that caused a failure. */
@@ -23,7 +23,7 @@ interface ErrorFacts {
 const UNREACHABLE_CODES = ['SOURCE_UNREACHABLE', 'STORE_UNREACHABLE']
 
 /**
- * Returns true if a server, its worker or a repository cannot be reached, so that a scheduled run tries again. Returns
+ * Returns true if a server, its worker or a repository cannot be reached, so that a scheduled run retries. Returns
  * false if it answers and refuses, as for a wrong password.
  */
 export function isOutageError({ code, retryable, details = {} }: ErrorFacts): boolean {

@@ -31,7 +31,7 @@ type NewBackup = MeasuredPoint &
  *
  * @param points - The published recovery points of the source.
  * @param threshold - A loss of more than this fraction (0 to 1) is a shrink. If undefined, no new shrink is detected.
- * @param events - The settings of an event store, whose rewinds and rebuilds are no accidents.
+ * @param events - The settings of an event store, whose rewinds and rebuilds do not count as accidents.
  */
 export async function checkSize(
   catalog: Pick<Catalog, 'findManifest'>,

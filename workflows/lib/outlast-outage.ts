@@ -48,7 +48,7 @@ export function noteOutage(outage: Outage): void {
 }
 
 /**
- * Like {@link defineWorkflow}, but a run that a schedule has started tries again after an outage. It ends with the
+ * Like {@link defineWorkflow}, but a run that a schedule has started retries after an outage. It ends with the
  * result or error of its last attempt if its schedule is paused or deleted, or before its next run is due or its backup
  * window closes.
  */
@@ -187,7 +187,7 @@ const summarizeFailure = ({ code, reason, next, details }: RootFailure): Interru
   object: details.object,
 })
 
-/** A waiting run tries again by itself within ten minutes, so waking it is not worth a delay. */
+/** A waiting run retries by itself within ten minutes, so waking it is not worth a delay. */
 const { wakeWaitingRuns } = controlWith({ scheduleToCloseTimeout: '15s', retry: { maximumAttempts: 1 } })
 
 /** Makes the runs that wait for the server or the repository of `source` try again now. A failure becomes a note. */

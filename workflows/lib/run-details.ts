@@ -15,7 +15,7 @@ interface OfferedUpdate {
 export interface WaitDetails {
   /** Sentences that say what would be lost. */
   loss: string[]
-  /** What the run waits for, and the updates that end the wait. By default, both follow from the view. */
+  /** The decision that the run waits for, and the updates that end the wait. By default, both follow from the view. */
   request?: { title: string; text: string; updates: OfferedUpdate[] }
 }
 

@@ -40,8 +40,8 @@ interface Moment {
 const recoveredDumps = new WeakMap<Run, RecoveredDump>()
 
 /**
- * Returns a dump of the database with the requested event, at the requested time or, if the database is gone, at its last commit. Returns
- * undefined if a stored backup is to be restored.
+ * Returns a dump of the database with the requested event, at the requested time or, if the database is gone, at its
+ * last commit. Returns undefined if a stored backup is to be restored.
  *
  * @throws TARGET_AMBIGUOUS if the request names no moment, and the database exists in a new cluster.
  */

@@ -13,7 +13,7 @@ import { getReasonState, incidentId } from './incidents.ts'
 /** The cause of a failed run or a stopped WAL stream. `repository` is set if the failure names one. */
 export type FailureCause = OutageCause & { repository?: string }
 
-/** What is known about the causes of the current problems. A failure of only its own source has no entry. */
+/** The known causes of the current problems. A failure of only its own source has no entry. */
 export interface FailureCauses {
   /** By workflow ID. */
   runs: ReadonlyMap<string, FailureCause>

@@ -54,7 +54,7 @@ export const findLastCheckOrRunEnd = (runs: readonly RunListing[], type: string,
 const REPOSITORY_OUTAGES = ['repositoryUnreachable', 'repositoryMismatch']
 
 /**
- * Returns the time at which the run of a health problem tries again, if it waits for the end of an outage. For the
+ * Returns the time at which the run of a health problem retries, if it waits for the end of an outage. For the
  * outage of a repository, that is the earliest attempt among the affected sources.
  */
 export function findNextAttempt(
@@ -70,7 +70,7 @@ export function findNextAttempt(
   return nextAttemptAt ? { nextAttemptAt } : undefined
 }
 
-/** Returns a sentence that says when a failed run tries again, or undefined if it does not. */
+/** Returns a sentence that says when a failed run retries, or undefined if it does not. */
 export const formatNextAttempt = ({ nextAttemptAt }: { nextAttemptAt?: string }): string | undefined =>
   nextAttemptAt && `The next attempt is at ${formatLocalTime(nextAttemptAt)}.`
 

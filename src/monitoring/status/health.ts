@@ -50,7 +50,7 @@ export interface HealthReason {
   remedy?: Remedy
   /** Workflow ID of the failed run, if a run is the cause. */
   run?: string
-  /** The ISO time at which `run`, or the first run that waits for this repository, tries again after an outage. */
+  /** The ISO time at which `run`, or the first run that waits for this repository, retries after an outage. */
   nextAttemptAt?: string
   /** ID of the recovery point, if its failed verification is the cause. */
   recoveryPoint?: string

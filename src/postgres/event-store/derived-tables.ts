@@ -1,4 +1,4 @@
-/** The rules by which comparisons of backups and table repairs treat the tables that projectors derive from the events. */
+/** Special rules for lenses and watermarks in comparisons of backups and in table repairs. */
 import type { Manifest } from '../../core/records/schemas.ts'
 import type { EventsConfig } from '../dump-config.ts'
 import { readRecordedWatermarks } from './event-log.ts'

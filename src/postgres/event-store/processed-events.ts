@@ -1,6 +1,6 @@
 /**
  * Records the last event that each projector has processed, and looks for it in the live log. A rewind, a restore or a
- * failover removes the end of the log. So if that event is still there, a backup of the lens has no removed events.
+ * failover removes the end of the log. So if that event still exists, a backup of the lens has no removed events.
  */
 import type { Inventory, Manifest } from '../../core/records/schemas.ts'
 import { type Client, queryRows } from '../connection/client.ts'

@@ -173,7 +173,7 @@ function requireFullBackup(manifest: Manifest): void {
 }
 
 /**
- * Gives the staging database with this OID the name of the live database. Idempotent.
+ * Replaces the live database with the staging database that has this OID. Idempotent.
  *
  * @param handOver - Copies the last state of an existing live database. Receives its only session, and a connection
  *   string to the staging database. If it throws, nothing is replaced.

@@ -44,7 +44,7 @@ export interface RunListing {
    * may be open. Use this field instead of the workflow's result, which would wait for the last attempt.
    */
   failure?: Failure
-  /** The ISO time at which this run, or its parent, tries again after an outage. */
+  /** The ISO time at which this run, or its parent, retries after an outage. */
   nextAttemptAt?: string
 }
 

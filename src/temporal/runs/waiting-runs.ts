@@ -8,7 +8,7 @@ import { readInterruptedAttempt } from './interrupted-attempt.ts'
 const OPEN_RUNS_QUERY = `ExecutionStatus = 'Running' AND WorkflowType IN ('backup', 'backupSet', 'verifyRestore', 'replicate')`
 
 /**
- * Ends the pause of the selected waiting runs. Each then tries again, or ends if its schedule is paused or gone.
+ * Ends the pause of the selected waiting runs. Each then retries, or ends if its schedule is paused or gone.
  *
  * @param isSelected - Receives the ID of a run's schedule, and the error code of its last attempt.
  */

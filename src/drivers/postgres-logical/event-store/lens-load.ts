@@ -238,7 +238,7 @@ export async function requireLoadable(
     if (referring.length > 0) throw unfit(`other tables refer to ${referring.join(', ')}`, 'choose --mode upsert')
   }
 
-  // The log may have grown past the watermark since a rewind, so its end proves nothing.
+  // The log may have grown past the watermark since a rewind, so a comparison with its end is not enough.
   for (const { name, projectors } of lenses)
     for (const projector of projectors) {
       const removed = await findRemovedEvent(client, config.events, manifest, projector)

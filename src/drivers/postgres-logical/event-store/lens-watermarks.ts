@@ -11,13 +11,13 @@ import { quoteEventNames } from '../../../postgres/event-store/sql.ts'
 import { quoteIdentifier, quoteLiteral } from '../../../postgres/sql/quote.ts'
 import type { CopyHooks } from './lens-script.ts'
 
-/** How the rows of the watermarks table are told apart, and which of them have passed over an event. */
+/** The keys of the watermarks table, and the events that a watermark may have passed over. */
 interface WatermarkPlan {
   /** The columns that identify a row, including the projector. */
   keys: string[]
   /** The keys that the event log has too. They identify a stream. */
   streamKeys: string[]
-  /** The first event of each stream that was still uncommitted in the backup. `stream` has the values of `streamKeys`. */
+  /** The first event of each stream that the backup saw uncommitted. `stream` has the values of `streamKeys`. */
   lateEvents: { stream: string[]; first: string }[]
 }
 
