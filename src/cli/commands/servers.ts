@@ -16,6 +16,7 @@ import { DEFAULT_WEB_PORT, temporalUiUrl } from '../../contract/urls.ts'
 import { describeSandboxProblem } from '../../temporal/task-queues.ts'
 import { planSchedules } from '../../temporal/schedules.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
+import { setDefaultLogLevel } from '../../util/logging/logger.ts'
 import {
   byOption,
   type CommandContext,
@@ -93,7 +94,7 @@ export function parseListenOptions({ host, port, tlsCert: cert, tlsKey: key }: O
 function runUp({ wiring, options, output }: CommandContext, values: OptionValues): Promise<void> {
   const notifyReady = takeReadinessNotifier()
   // In a terminal, the JSON log would bury the messages for the user. The web UI shows failed runs.
-  process.env['HOLDFAST_LOG_LEVEL'] ||= notifyReady ? 'warn' : 'error'
+  setDefaultLogLevel(notifyReady ? 'warn' : 'error')
   return wiring.up({
     configFile: options.config,
     stateDir: resolveStateDir(options.config, values['stateDir']),

@@ -25,6 +25,7 @@ import { openKit } from '../../restore/kit/kit-file.ts'
 import { selectCredentials } from '../../restore/kit/select-credentials.ts'
 import { unpackKit } from '../../restore/kit/unpack.ts'
 import { PASSPHRASE_OPTION, readPassphrase } from '../recovery-kit.ts'
+import { setDefaultLogLevel } from '../../util/logging/logger.ts'
 import { applyConfig } from './doctor-and-apply.ts'
 
 interface TakeOverOptions {
@@ -234,7 +235,7 @@ async function runWorker(
   const stopped = new AbortController()
   const holdfast = configFile === options.config ? 'holdfast' : `holdfast --config ${quoteShellArg(configFile)}`
   // The log would bury the messages for the user.
-  process.env['HOLDFAST_LOG_LEVEL'] ||= 'error'
+  setDefaultLogLevel('error')
   let shown: string[] = []
   const showAlarms = async () => {
     const alarms = Object.values(await readGroupObservations(client)).flatMap((group) => group.alarms)

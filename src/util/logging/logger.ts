@@ -22,6 +22,7 @@ export function createLogger(write: (line: string) => void, level = 'info'): Log
 }
 
 let root: Logger | undefined
+const components = new Map<string, Logger>()
 
 /**
  * Returns the logger of a component. HOLDFAST_LOG_LEVEL sets the level: trace, debug, info (the default), warn or
@@ -29,5 +30,14 @@ let root: Logger | undefined
  */
 export function logger(component: string): Logger {
   root ??= createLogger((line) => process.stderr.write(line), process.env.HOLDFAST_LOG_LEVEL || 'info')
-  return root.child({ component })
+  const child = components.get(component) ?? root.child({ component })
+  components.set(component, child)
+  return child
+}
+
+/** Sets the level unless HOLDFAST_LOG_LEVEL does. Also applies to the loggers that modules created when they loaded. */
+export function setDefaultLogLevel(level: 'warn' | 'error'): void {
+  if (process.env.HOLDFAST_LOG_LEVEL) return
+  process.env.HOLDFAST_LOG_LEVEL = level
+  for (const existing of [root, ...components.values()]) if (existing) existing.level = level
 }
