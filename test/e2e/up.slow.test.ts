@@ -258,7 +258,8 @@ describe('holdfast up', { timeout: 400_000 }, () => {
 
   it('stops all servers at SIGINT', async () => {
     expect(await up.stop('SIGINT'), up.output()).toBe(0)
-    expect(up.output().trim().split('\n')).toHaveLength(5)
+    expect(up.output().trim().split('\n')).toHaveLength(6)
+    expect(up.output()).toContain(`Its UI:    http://127.0.0.1:${ports.ui}; without internal runs: `)
     for (const port of Object.values(ports)) expect(await probeListener('127.0.0.1', port)).toBe('no')
   })
 

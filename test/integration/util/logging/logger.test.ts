@@ -95,4 +95,15 @@ describe('the logger', () => {
     expect(stdout).toBe('answer\n')
     expect(JSON.parse(stderr)).toMatchObject({ component: 'test', msg: 'said' })
   })
+
+  it('applies a default level to a logger that exists already', async () => {
+    const script = `import { logger, setDefaultLogLevel } from ${JSON.stringify(new URL('../../../../src/util/logging/logger.ts', import.meta.url).href)}
+      const early = logger('early'); setDefaultLogLevel('error'); early.info('hidden'); logger('late').warn('hidden'); early.error('shown')`
+    const { stderr } = await run({
+      program: process.execPath,
+      args: ['--disable-warning=ExperimentalWarning', '--input-type=module', '-e', script],
+      env: { HOLDFAST_LOG_LEVEL: '' },
+    })
+    expect(JSON.parse(stderr)).toMatchObject({ msg: 'shown' })
+  })
 })
