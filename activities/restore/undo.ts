@@ -99,7 +99,7 @@ export function createUndoActivities(services: Services) {
         const count = (candidate: UndoCandidate) => (revert ? candidate.updated : estimateLostRows(candidate))
         const last = proposed.filter(count).sort((a, b) => b.time.localeCompare(a.time))[0]
         if (!last || Date.parse(last.time) > Date.parse(time) || count(last) <= 2 * rows) return []
-        const command = formatUndoCommand({ source, tables, revert }, last.xid)
+        const command = formatUndoCommand({ source, tables, revert }, last)
         return toWarnings(
           'point-choice',
           `The requested time is after a loss. ${describeCandidate(last)}. To undo that: ${command}`,
@@ -182,7 +182,7 @@ function requireNamed({ source, tables, undo }: UndoRequest, { named, search }: 
       ...describeSearchRange(search),
     ].join('. '),
     {
-      object: undo,
+      object: undo?.join(', '),
       next: `choose one from ${formatTableHistoryCommand(source, tables[0] ?? '')}, or replace --undo with --time`,
     },
   )

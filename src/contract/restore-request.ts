@@ -17,6 +17,7 @@ import {
   source,
 } from './input-fields.ts'
 import { findConditionProblem } from '../core/row-condition.ts'
+import { parseUndoValue } from './undo-values.ts'
 
 /** How a restore treats the existing data of its destination: it refuses that data, replaces it, or adds to it. */
 export const RESTORE_MODES = ['empty', 'replace', 'upsert'] as const
@@ -24,10 +25,18 @@ export const RESTORE_MODES = ['empty', 'replace', 'upsert'] as const
 /** The highest number of tables or indexes that a restore loads at once. */
 export const MAX_JOBS = 32
 
+const MAX_UNDO_VALUES = 100
+
 function buildFields() {
   const name = z.string().min(1)
   const names = z.array(name).min(1).optional()
   const flag = z.literal(true).optional()
+  const undoValue = z
+    .string()
+    .refine(
+      (text) => parseUndoValue(text) !== undefined,
+      'write the number of a transaction like 7431, a range like 7431..7460, or a range of times like 2026-01-15T14:02:00Z..2026-01-15T14:05:00Z; holdfast point history lists them',
+    )
   return z.strictObject({
     source,
     ...requester,
@@ -39,10 +48,11 @@ function buildFields() {
       .optional()
       .describe('where the replay stops; without WAL, a time selects the last backup before it'),
     undo: z
-      .string()
-      .regex(/^\d{1,19}$/, 'write the number of a transaction, like 7431; holdfast point history lists them')
+      .preprocess((value: string | string[]) => [value].flat(), z.array(undoValue).min(1).max(MAX_UNDO_VALUES))
       .optional()
-      .describe('with walSource: the ID of the transaction to undo in `tables`; by default, the one that stands out'),
+      .describe(
+        'with walSource: the transactions to undo together, as IDs, ranges of IDs like 7431..7460, or ranges of times; by default, the change of `tables` that stands out',
+      ),
     switchWal: z
       .boolean()
       .optional()
@@ -152,7 +162,7 @@ const EXCLUSIONS: [RestoreField[], RestoreField[], string?][] = [
     ['tables'],
     ': the restore prints the command that copies the table into the live database',
   ],
-  [['undo'], ['recoveryPoint', 'target.time', 'target']],
+  [['undo'], ['recoveryPoint', 'target.time', 'target', 'inPlace', 'server', ...DRIVER_FIELDS]],
   [
     PLANNED_FIELDS,
     POINT_FIRST_FIELDS,
@@ -165,8 +175,7 @@ const REQUIREMENTS: [RestoreField, RestoreField[]][] = [
   ['relatedTables', ['tables']],
   ['where', ['tables']],
   ['revert', ['tables']],
-  ['undo', ['tables']],
-  ['allRows', ['tables']],
+  ['allRows', ['tables', 'undo']],
   ['confirm', ['inPlace', 'server']],
   ['safetyBackup', ['inPlace', 'server']],
   ['server', ['into']],

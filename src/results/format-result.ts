@@ -201,9 +201,8 @@ function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: Sa
   const triggers = listPreviewTriggers(tables).join(', ')
   const hasEdits = !revert && (undo ? undo.updated > 0 : tables.some(({ counts }) => counts?.edited))
   const reverts =
-    undo?.changed?.map(({ table, columns }) =>
-      formatUndoCommand({ source, tables: [table], revert: columns }, undo.xid),
-    ) ?? []
+    undo?.changed?.map(({ table, columns }) => formatUndoCommand({ source, tables: [table], revert: columns }, undo)) ??
+    []
   const nothing = hasEdits
     ? 'no requested row is missing. To put the old values of edited rows back, add --revert COLUMN'
     : `nothing to copy back: no requested ${revert ? 'value can be reverted' : undo ? 'row that the transaction deleted is missing' : 'row differs from the live table'}`

@@ -32,7 +32,7 @@ export async function undoTransaction({ run, request, walSource, objectives, hos
         next: 'name the source of the database, and not that of its server. Without streamed or archived WAL, leave out --undo',
       },
     )
-  if (!walSource || !tables || target || notAfter || isLastCommit) return undefined
+  if (!walSource || !(tables || undo) || target || notAfter || isLastCommit) return undefined
   if (recoveryPoint !== 'latest')
     return void run.notes.push(
       'To undo exactly one transaction, also in rows that are newer than this dump, leave out the recovery point',
@@ -47,7 +47,9 @@ export async function undoTransaction({ run, request, walSource, objectives, hos
         cleanupWorker(host).discardInstance({ source, instance: input.instance + letter }),
       )
     run.phase('restore')
-    return run.step('undoTransaction', () => dataWorker(host, 'restore').undoTransaction(input, tables.join(', ')))
+    return run.step('undoTransaction', () =>
+      dataWorker(host, 'restore').undoTransaction(input, (tables ?? undo)?.join(', ')),
+    )
   }
 
   // The lock keeps retention from pruning the base backup and its WAL.

@@ -80,6 +80,6 @@ function formatTransactions(source: string, table: string, wal: TableTransaction
     ...formatColumns([['transaction', 'committed', 'change'], ...rows]),
     ...(proposed === undefined && minutes.length > 0 ? loop : []),
     ...describeSearchRange(wal),
-    `To undo one: ${formatUndoCommand({ source, tables: [table] }, proposed ?? 'NUMBER')}`,
+    `To undo one: ${formatUndoCommand({ source, tables: [table] }, candidates.find(({ xid }) => xid === proposed) ?? 'NUMBER')}`,
   ]
 }

@@ -69,6 +69,7 @@ Examples:
   holdfast restore orders --table public.invoices       # from before it shrank
   holdfast restore orders --table items --where 'shop = 7'
   holdfast restore orders --table items --revert price  # undo an UPDATE
+  holdfast restore orders --undo 7431..7460             # undo a script
   holdfast restore orders --target lsn=16/B374D848      # up to a WAL position
   holdfast restore orders --in-place                    # over the live data
   holdfast restore orders --server staging --into copy  # to a server
@@ -94,7 +95,11 @@ export function addRestoreCommands(program: CliCommand): void {
       'prepare to put the old values of this column of --table back; repeatable',
       collectRepeated,
     )
-    .option('--undo <xid>', 'undo this transaction in --table (default, with WAL: the one that stands out)')
+    .option(
+      '--undo <xid>',
+      'undo this transaction, or a range FIRST..LAST of IDs or times; repeatable',
+      collectRepeated,
+    )
     .option('--all-rows', 'also load the rows of a large --table that the live table still has')
     .option('--no-related-tables', 'do not also restore the tables that refer to --table by foreign keys')
     .option(

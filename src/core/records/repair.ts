@@ -19,8 +19,19 @@ export const repairSchema = z.object({
   dataTime: isoTime.optional(),
   /** The ID of the copy-back's own transaction, if the source has WAL. */
   xid: z.number().optional(),
-  /** The transaction whose rows have come back or, with `columns`, whose values were reverted. */
-  undone: z.object({ xid: z.number(), columns: z.array(z.string()).optional() }).optional(),
+  /** The mistake that was undone in `tables`. `xid`, `lsn` and `time` are those of its last commit. */
+  undone: z
+    .object({
+      xid: z.number(),
+      /** Absent in older records, which cover either the lost rows or, with `columns`, the updates. */
+      lsn: z.string().optional(),
+      time: isoTime.optional(),
+      /** For several transactions: the time of the first, their number, and the values of `--undo` that select them. */
+      several: z.object({ since: isoTime, transactions: z.number(), undo: z.array(z.string()) }).optional(),
+      /** If set, only the values of these columns were reverted. */
+      columns: z.array(z.string()).optional(),
+    })
+    .optional(),
 })
 /** A restore in place or a copy-back. */
 export type Repair = z.infer<typeof repairSchema>

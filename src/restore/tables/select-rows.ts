@@ -202,7 +202,7 @@ export async function planSelectedTable(
   if (plan.way === 'merge' || countOmittedRows(scope, table) === 0) return plan
   const { source = '', recoveryPoint = '' } = scope
   const command = undo
-    ? formatUndoCommand({ source, tables: [table.name] }, undo.xid)
+    ? formatUndoCommand({ source, tables: [table.name] }, undo)
     : formatTableRestoreCommand(source, recoveryPoint, table.name)
   throw errors.sourceUnfit(
     `Cannot create ${plan.target}: this instance has only the rows of ${table.name} that a repair needed`,

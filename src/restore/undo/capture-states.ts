@@ -118,7 +118,7 @@ const HAS_LOCKS_SQL = `select exists (select from pg_locks l where l.database = 
 /** Returns the callbacks of a replay, which fill in `states`. */
 async function createStateReaders(job: ReplayJob, request: CaptureRequest, plan: ReplayPlan, base: StoredPoint) {
   const { found, candidate, into: dir } = request
-  const transaction = found.transactions.get(candidate.xid) as WalTransaction
+  const transaction = (await found.listTransactions(candidate)).at(-1) as WalTransaction
   const repository = await openTemporaryRepository(dir)
   const states: CommitStates = {
     before: '',

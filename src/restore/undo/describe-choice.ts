@@ -70,7 +70,7 @@ export function describeChoice(
   { chosen, skipped, otherTables }: { chosen: UndoCandidate; skipped: readonly UndoCandidate[]; otherTables: string[] },
 ): string[] {
   const tables = otherTables.length === 1 ? otherTables : ['NAME']
-  const command = formatUndoCommand({ source: query.source, tables }, chosen.xid)
+  const command = formatUndoCommand({ source: query.source, tables }, chosen)
   const elsewhere =
     otherTables.length > 0 ? [`It also changed ${formatShortList(otherTables)}. To see that: ${command}`] : []
   if (query.undo !== undefined) return elsewhere

@@ -33,7 +33,8 @@ export interface CandidateQuery extends DriverContext {
 /** A result, with the details of each candidate by its ID. `named` is the candidate for `xid`. */
 export interface FoundCandidates {
   search: WalSearch
-  transactions: Map<number, WalTransaction>
+  /** Returns the transactions of a candidate in commit order. May read the WAL again. */
+  listTransactions(candidate: UndoCandidate): Promise<WalTransaction[]>
   named?: UndoCandidate
 }
 
@@ -163,7 +164,8 @@ function createTally({ tables, start, xid }: CandidateQuery) {
       minutes: busiest.sort((a, b) => a.minute.localeCompare(b.minute)),
     }
     const transactions = new Map(entries.map(({ transaction }) => [transaction.xid, transaction]))
-    return { search, transactions, named: lists.get('named')?.[0]?.candidate }
+    const listTransactions = async ({ xid }: UndoCandidate) => [transactions.get(xid) ?? []].flat()
+    return { search, listTransactions, named: lists.get('named')?.[0]?.candidate }
   }
   return { add, summarize, rewrites, isInWindow }
 }

@@ -37,8 +37,8 @@ export interface MistakeQuery {
   tables: readonly string[]
   where?: string
   revert?: readonly string[]
-  /** The ID of the transaction, if the user has named it. */
-  undo?: string
+  /** The values of `--undo`, if the user has named the transactions. */
+  undo?: readonly string[]
   repository?: string
   maxBytes?: number
 }
@@ -94,7 +94,7 @@ export async function searchWal(job: ReplayJob, history: RecoveryHistory, query:
   const isNarrowed = query.where !== undefined || query.revert !== undefined
   const drop = dumped && !isNarrowed ? findLikelyMistake(dumped, undefined, Date.now())?.drop : undefined
 
-  const xid = query.undo === undefined ? undefined : toWalXid(query.undo)
+  const xid = query.undo === undefined ? undefined : toWalXid(query.undo[0] ?? '')
   const decide = (found: WalSearch) => {
     const search = markRepairs(found, listRepairs(points), tables.families)
     const proposed = xid === undefined && !isUnlogged ? proposeCandidates(search, query) : []

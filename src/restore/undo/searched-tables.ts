@@ -100,7 +100,19 @@ export class SearchedTables {
   /** Returns the change of the searched tables. It has no `table` if the transaction has not touched them. */
   describe(transaction: WalTransaction): UndoCandidate {
     const { xid, lsn, at: time, files, events, isPartial } = transaction
-    const candidate: UndoCandidate = { xid, lsn, time, table: undefined, deleted: 0, updated: 0, isPartial }
+    const candidate: UndoCandidate = {
+      xid,
+      lsn,
+      time,
+      table: undefined,
+      deleted: 0,
+      updated: 0,
+      inserted: 0,
+      transactions: 1,
+      undo: [String(xid)],
+      tables: [],
+      isPartial,
+    }
     for (const [file, { deleted, updated }] of files) {
       const root = this.files.get(file)?.root
       if (root === undefined) continue

@@ -16,6 +16,10 @@ function buildSearch(changes: Partial<UndoCandidate>[]): WalSearch {
       table: 'public.t',
       deleted: 0,
       updated: 0,
+      inserted: 0,
+      transactions: 1,
+      undo: [String(index + 1)],
+      tables: [],
       ...change,
     }))
     .reverse()
