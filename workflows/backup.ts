@@ -309,7 +309,8 @@ async function createRecoveryPoint(
   run.warn('object-lock', lockWarning)
   run.warn('forked-history', forkWarning)
   run.warn('unapplied-config', configWarning)
-  if (shrink && kind !== 'pre_restore') run.warn('source-shrank', shrinkWarning(source, shrink))
+  if (shrink && kind !== 'pre_restore')
+    run.warn('source-shrank', shrinkWarning(source, shrink, resolved.walSource !== undefined))
   if (staged)
     await step('removeSnapshot', () =>
       worker.removeSnapshot({ source, id }, id).catch((error: unknown) => {

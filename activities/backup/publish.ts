@@ -15,6 +15,7 @@ import {
   listOtherTableShrinks,
   parseShrinkThreshold,
 } from '../../src/core/retention/shrink.ts'
+import { hasSearchableWal } from '../../src/drivers/registry.ts'
 import { checkSize } from '../../src/drivers/check-size.ts'
 import { describeStagedBackup } from '../../src/drivers/staged-backup.ts'
 import { SAME_CONFIG_ADVICE } from '../../src/temporal/applied-config.ts'
@@ -90,7 +91,7 @@ export function createPublishActivities(services: Services) {
       if (!staged) {
         await catalog.deleteAttemptLeftovers(source, id)
         const points = await catalog.listPoints(source)
-        return describePublished(points, id)
+        return describePublished(points, id, hasSearchableWal(config, source))
       }
       const configured = getSourceConfig(config, source)
       const { driver, shrinkThreshold } = configured
@@ -140,7 +141,7 @@ export function createPublishActivities(services: Services) {
       const isVerificationDue =
         all.length === 1 && all[0]?.isScheduled && findVerificationInterval(configured) !== undefined
       return {
-        ...describePublished(all, id),
+        ...describePublished(all, id, hasSearchableWal(config, source)),
         parents,
         shrink: guard.shrink,
         isRetentionDue: isRetentionDue(config, source, all),
@@ -158,7 +159,7 @@ export function createPublishActivities(services: Services) {
 }
 
 /** Describes the published recovery point `id`, given all recovery points of its source. */
-function describePublished(points: readonly PointSummary[], id: string): Publication {
+function describePublished(points: readonly PointSummary[], id: string, hasWal: boolean): Publication {
   const point = points.find((candidate) => candidate.id === id)
   if (point?.unappliedConfig)
     return { id, parents: point.parents, configWarning: `${describeFork(point)}. Next: ${SAME_CONFIG_ADVICE}` }
@@ -168,8 +169,8 @@ function describePublished(points: readonly PointSummary[], id: string): Publica
   const shrunken = listOtherTableShrinks(points).filter((shrink) => shrink.id === id)
   const changes = listTableChanges(points).filter((change) => change.id === id)
   const shrinkNotes = point && [
-    ...describeTableShrinks(point.source, shrunken),
-    ...changes.map((change) => adviseOnTableChange(point.source, change)),
+    ...describeTableShrinks(point.source, shrunken, hasWal),
+    ...changes.map((change) => adviseOnTableChange(point.source, change, hasWal)),
   ]
   return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
 }

@@ -81,7 +81,7 @@ export function createWalDumpActivities(services: Services) {
       return createRoutePlanner(options)(history, { ...query, host, isSwitched })
     }),
 
-    /** Returns the moments (ISO 8601) just before the last transactions that removed events from a log, newest first. */
+    /** Returns the moments (ISO 8601) just before the last transactions or bursts that removed events from a log, newest first. */
     findEventRemovals: withContext(
       async (query: { source: string; repository?: string }, context): Promise<string[]> => {
         const tables = [findEventsConfig(services.config, query.source)?.table ?? '']
@@ -95,7 +95,7 @@ export function createWalDumpActivities(services: Services) {
           .filter(({ time }) => restoredAt === undefined || Date.parse(time) > Date.parse(restoredAt))
           .filter(({ deleted, ddl }) => deleted > 0 || ddl === 'truncated' || ddl === 'dropped')
           .slice(0, MAX_REMOVALS)
-          .map(({ time }) => new Date(Date.parse(time) - 1).toISOString())
+          .map(({ first, time }) => new Date(Date.parse(first?.time ?? time) - 1).toISOString())
       },
     ),
 

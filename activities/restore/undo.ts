@@ -4,24 +4,23 @@ import { basename, join } from 'node:path'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
 import type { RestoreInput } from '../../src/contract/restore-request.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
-import {
-  describeCandidate,
-  describeSearchRange,
-  formatCommitTime,
-  formatUndoCommand,
-  type UndoCandidate,
-} from '../../src/contract/undo.ts'
+import { describeCandidate, formatCommitTime, formatUndoCommand, type UndoCandidate } from '../../src/contract/undo.ts'
 import { TEMPORARY_REPOSITORY } from '../../src/contract/wal-recovery.ts'
-import { errors, hasErrorCode } from '../../src/core/errors.ts'
+import { errors } from '../../src/core/errors.ts'
 import { matchTables } from '../../src/core/points/table-history.ts'
-import { formatTableHistoryCommand } from '../../src/core/shell.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { createMarkedDir, removeMarkedDir } from '../../src/driver-kit/scratch-dir.ts'
 import { readHistory } from '../../src/monitoring/status/read-history.ts'
 import { findUnknownTable, listStoredPoints, unknownTableError } from '../../src/repository/catalog/unknown-tables.ts'
 import { chooseDefaultRoute, warnIfOtherCluster } from '../../src/restore/history/choose-route.ts'
 import { type CommitStates, captureStates } from '../../src/restore/undo/capture-states.ts'
-import { describeChoice, describeFallback } from '../../src/restore/undo/describe-choice.ts'
+import { type CandidateTrial, chooseCandidate } from '../../src/restore/undo/choose-candidate.ts'
+import {
+  describeChoice,
+  explainNoChoice,
+  requireNamed,
+  warnOfCandidate,
+} from '../../src/restore/undo/describe-choice.ts'
 import { estimateLostRows } from '../../src/restore/undo/propose-candidates.ts'
 import { type MistakeSearch, SEARCH_BYTES, searchWal } from '../../src/restore/undo/search-wal.ts'
 import type { ReplayJob } from '../../src/restore/wal/dump-from-wal.ts'
@@ -59,8 +58,9 @@ export function createUndoActivities(services: Services) {
   const options = toCollectorOptions(services)
   return {
     /**
-     * Searches the WAL, and restores the state before the first proposed transaction that has something to undo.
+     * Searches the WAL, and restores the state before the named transactions, or the only candidate that fits.
      *
+     * @throws INPUT_INVALID if several candidates fit, or if none does and the WAL contradicts the dumps.
      * @throws NOT_FOUND if the named transaction is not in the searched WAL, or the tables did not exist before it.
      *   Also if neither the WAL, a dump nor the live database has a table.
      */
@@ -83,7 +83,7 @@ export function createUndoActivities(services: Services) {
         const warning = `The commits after ${completeAt} were not searched, because their WAL is not stored yet`
         const warnings = toWarnings('wal-missing', isBehind && undo === undefined ? warning : undefined)
         const outcome = await tryCandidates(services, context, request, found)
-        if (!outcome.report) await requireKnownTables(services, context, request, found)
+        warnings.push(...(outcome.warnings ?? []))
         return { ...outcome, warnings: [...warnIfOtherCluster(history, found.window, moment.time), ...warnings] }
       })
     }),
@@ -115,28 +115,42 @@ async function tryCandidates(
   request: UndoRequest,
   found: MistakeSearch,
 ): Promise<UndoOutcome> {
-  const candidates = request.undo === undefined ? found.proposed : [requireNamed(request, found)]
-  const queue = [...candidates]
-  const skipped: UndoCandidate[] = []
-  const refusals: unknown[] = []
-  for (const [index, chosen] of queue.entries()) {
-    const states = { ...(await provideStates(services, context, request, found, chosen)), candidate: chosen }
-    // An older transaction may precede a column that the request names.
-    const report = await restoreStateBefore(services, context, request, states).catch((error: unknown) => {
-      if (!hasErrorCode(error, 'INPUT_INVALID') || refusals.push(error) === candidates.length) throw error
-    })
-
-    const isUseful = report && (request.undo !== undefined || hasChangesToUndo(report, chosen))
-    const isDeferred = isUseful && !request.revert && mayBeLostAgain(report, chosen, candidates.slice(index + 1))
-    if (isUseful && !isDeferred)
-      return { report, notes: describeChoice(request, found, { chosen, skipped, otherTables: states.others }) }
-
-    if (isDeferred) queue.push(chosen)
-    else skipped.push(chosen)
+  // All previews of a run have the same instance, so only the latest exists.
+  let latest: { lsn: string; report?: RestoreReport } | undefined
+  const discard = async () => {
     const driver = await services.repositoryDriver(request.source, context.host)
-    if (report) await driver.destroy({ dir: instanceDir(services, request.source, report.instance) })
+    if (latest?.report) await driver.destroy({ dir: instanceDir(services, request.source, latest.report.instance) })
+    latest = undefined
   }
-  return { notes: describeFallback(request, found) }
+  const preview = async (candidate: UndoCandidate) => {
+    if (latest?.lsn === candidate.lsn) return latest.report
+    await discard()
+    const states = { ...(await provideStates(services, context, request, found, candidate)), candidate }
+    latest = { lsn: candidate.lsn, report: await restoreStateBefore(services, context, request, states) }
+    return latest.report
+  }
+
+  const tried = request.undo
+    ? { fitting: [requireNamed(request, found)], skipped: [] }
+    : await chooseCandidate(found.proposed, request, async (candidate) => toTrial(await preview(candidate)))
+  const [chosen, rival] = tried.fitting
+  if (chosen && !rival) {
+    const notes = describeChoice(request, found, { chosen, skipped: tried.skipped })
+    return { report: await preview(chosen), notes, warnings: warnOfCandidate(chosen) }
+  }
+
+  await discard()
+  if (!chosen) await requireKnownTables(services, context, request, found)
+  return { notes: explainNoChoice(request, found, tried) }
+}
+
+function toTrial(report: RestoreReport | undefined): CandidateTrial {
+  const { tables = [], undo } = report ?? {}
+  return {
+    isFitting: tables.some(({ isUnchanged }) => !isUnchanged),
+    returningRows: tables.reduce((sum, { counts, lostWith }) => sum + (lostWith ? 0 : (counts?.restored ?? 0)), 0),
+    changed: undo?.changed,
+  }
 }
 
 /** Refuses a misspelled table before a dump is restored in vain. */
@@ -159,33 +173,6 @@ async function requireKnownTables(
       `Neither a dump of ${source} nor its WAL since ${formatCommitTime(search.from)} has a`,
       'correct the name, or add --time with a moment at which the table existed',
     )
-}
-
-const hasChangesToUndo = ({ tables = [], undo }: RestoreReport, candidate: UndoCandidate): boolean =>
-  tables.some(({ isUnchanged }) => !isUnchanged) ||
-  (undo?.changed !== undefined && candidate.updated > estimateLostRows(candidate))
-
-/**
- * Returns true if a later transaction among `others` has lost at least as many rows as would come back. The rows may
- * have been repaired, edited and lost again, and would then come back with outdated values.
- */
-function mayBeLostAgain({ tables = [] }: RestoreReport, chosen: UndoCandidate, others: readonly UndoCandidate[]) {
-  const rows = tables.reduce((sum, { counts, lostWith }) => sum + (lostWith ? 0 : (counts?.restored ?? 0)), 0)
-  return rows > 0 && others.some((other) => other.time > chosen.time && estimateLostRows(other) >= rows)
-}
-
-function requireNamed({ source, tables, undo }: UndoRequest, { named, search }: MistakeSearch): UndoCandidate {
-  if (named) return named.table || named.ddl ? named : { ...named, table: tables.join(', ') }
-  throw errors.notFound(
-    [
-      `No committed transaction ${undo} has deleted, updated or dropped anything in ${source}`,
-      ...describeSearchRange(search),
-    ].join('. '),
-    {
-      object: undo?.join(', '),
-      next: `choose one from ${formatTableHistoryCommand(source, tables[0] ?? '')}, or replace --undo with --time`,
-    },
-  )
 }
 
 /** Runs `use` with a directory of this attempt, and removes it. */

@@ -172,7 +172,9 @@ function renderTableHistory(context: FormContext): string {
     .map(({ id, kind, createdAt }, day) => ({ id, kind, createdAt, rows: day ? 18_204 - day * 40 : 9120, changes: [] }))
   const [to, from] = states
   const drop = from && { table: subject.table, from, to, before: from.rows, after: 9120 }
-  const candidates = [{ xid: 88_213, lsn: '0/2', time: ago(70), table: subject.table, deleted: 9084, updated: 0 }]
+  const change = { table: subject.table, deleted: 9084, updated: 0, inserted: 0 }
+  const commit = { xid: 88_213, lsn: '0/2', time: ago(70), transactions: 1, undo: ['88213'] }
+  const candidates = [{ ...commit, ...change, tables: [change] }]
   const range = { from: ago(24 * 60), to: ago(1), bytes: 3e8, isComplete: false, limits: [], minutes: [] }
   const wal = { ...range, candidates, totals: { deleted: 9090, updated: 310 }, proposed: 88_213 }
   const title = `History of ${subject.table}`

@@ -59,17 +59,17 @@ export const formatRestoreLoginHint = (role: string, source = '<source>'): strin
   `set sources.${source}.restore.connection in holdfast.yaml (for a discovered database, in the source with allDatabases) to the login of ${role}, like "user=NAME password='\${file:/path}'". ` +
   `For one run, write user=NAME password=… to the file credentials/${source} next to holdfast.yaml, and pass the credentials '\${file:${source}}'`
 
-/** Returns the command that restores tables from a recovery point, and shows what a copy-back would change. */
-export const formatTableRestoreCommand = (source: string, id: string, ...tables: string[]): string =>
-  [`holdfast restore ${source} ${id}`, ...tables.map(quoteShellArg)].join(' --table ')
+/** Returns the command that previews the repair of tables. Without the `id` of a recovery point, it searches the WAL. */
+export const formatTableRestoreCommand = (source: string, id: string | undefined, ...tables: string[]): string =>
+  [`holdfast restore ${source}${id === undefined ? '' : ` ${id}`}`, ...tables.map(quoteShellArg)].join(' --table ')
 
 /** Returns the command that puts old values of a table back. The user must fill in the column. */
 export const formatRevertCommand = (source: string, table: string): string =>
   `holdfast restore ${source} --table ${quoteShellArg(table)} --revert COLUMN`
 
-/** Returns the command that shows a table in all recovery points. */
-export const formatTableHistoryCommand = (source: string, table: string): string =>
-  `holdfast point history ${source} ${quoteShellArg(table)}`
+/** Returns the command that shows a table in all recovery points or, without a table, the largest changes. */
+export const formatTableHistoryCommand = (source: string, table?: string): string =>
+  `holdfast point history ${source}${table === undefined ? '' : ` ${quoteShellArg(table)}`}`
 
 /**
  * Advises on a restore whose host has no worker.

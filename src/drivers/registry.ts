@@ -50,6 +50,15 @@ type DriverName = keyof typeof DRIVERS
 export const getTraits = (source: { driver: DriverName }): SourceTraits =>
   DRIVERS[source.driver].getTraits(source as never)
 
+/** Returns true if the source has WAL that a search for a mistake can read. */
+export function hasSearchableWal(
+  { sources }: { sources: Record<string, { driver: DriverName }> },
+  source: string,
+): boolean {
+  const settings = sources[source]
+  return settings !== undefined && getTraits(settings).walSource !== undefined
+}
+
 /**
  * Returns the format of the backups of a source, or of one recovery point. An unknown driver has the format `native`.
  */

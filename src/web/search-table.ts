@@ -1,10 +1,9 @@
 /** Searches the WAL for a table's transactions while a browser or an agent waits. */
 import { randomUUID } from 'node:crypto'
-import type { Config } from '../config/schema.ts'
 import type { TableTransactions } from '../contract/undo.ts'
 import { messageOf } from '../core/errors.ts'
 import { createSilentContext } from '../core/progress.ts'
-import { getTraits } from '../drivers/registry.ts'
+import { hasSearchableWal } from '../drivers/registry.ts'
 import { appendToAuditLogs } from '../repository/catalog/audit-replication.ts'
 import { listTableTransactions } from '../restore/undo/search-wal.ts'
 import { createSemaphore } from '../util/concurrency/semaphore.ts'
@@ -14,12 +13,6 @@ import type { Principal } from './roles.ts'
 const BRIEF_SEARCH_BYTES = 256 * 1024 ** 2
 
 const searches = createSemaphore(1)
-
-/** Returns true if the source has WAL that a search can read. */
-export function hasSearchableWal({ sources }: Config, source: string): boolean {
-  const settings = sources[source]
-  return settings !== undefined && getTraits(settings).walSource !== undefined
-}
 
 /**
  * Writes an audit record, and searches the newest 256 MB of WAL, or with `isFurther` as much as a restore does. One

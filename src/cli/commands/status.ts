@@ -112,11 +112,13 @@ export function showStatus(
     ...sources.flatMap(formatReplicas),
     ...overview.sources.flatMap(formatWarmStandby),
     ...formatSiteLosses(overview.sources),
-    ...sources.flatMap(({ source, tableShrinks = [] }) =>
-      describeTableShrinks(source, tableShrinks).map((line) => `${source}: ${line}`),
+    ...sources.flatMap(({ source, history, tableShrinks = [] }) =>
+      describeTableShrinks(source, tableShrinks, history?.walSource !== undefined).map((line) => `${source}: ${line}`),
     ),
-    ...sources.flatMap(({ source, tableChanges = [] }) =>
-      tableChanges.map((change) => `${source}: ${adviseOnTableChange(source, change)}`),
+    ...sources.flatMap(({ source, history, tableChanges = [] }) =>
+      tableChanges.map(
+        (change) => `${source}: ${adviseOnTableChange(source, change, history?.walSource !== undefined)}`,
+      ),
     ),
     ...repositories.flatMap((usage) => [formatRepositoryUsage(usage), formatProjection(usage)]),
     ...overview.drills.map((status) => `drill ${status.drill}: ${describeDrillState(status, Date.parse(overview.at))}`),

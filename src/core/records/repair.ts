@@ -23,7 +23,7 @@ export const repairSchema = z.object({
   undone: z
     .object({
       xid: z.number(),
-      /** Absent in older records, which cover either the lost rows or, with `columns`, the updates. */
+      /** Absent in older records. The ID alone is ambiguous after a recovery, or a failover with loss. */
       lsn: z.string().optional(),
       time: isoTime.optional(),
       /** For several transactions: the time of the first, their number, and the values of `--undo` that select them. */

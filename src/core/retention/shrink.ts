@@ -219,20 +219,21 @@ export const acceptShrinkCommand = (source: string, { heldId }: Pick<Shrink, 'he
  * Returns the warning that a source shrank, including the commands to accept the change and to restore the earlier
  * data.
  */
-export const shrinkWarning = (source: string, shrink: Shrink): string =>
-  `${describeShrink(shrink)}. If the loss was an accident: ${formatUndoCommand(source, shrink)}. If it was intended: ${acceptShrinkCommand(source, shrink)}`
+export const shrinkWarning = (source: string, shrink: Shrink, hasWal = false): string =>
+  `${describeShrink(shrink)}. If the loss was an accident: ${formatUndoCommand(source, shrink, hasWal)}. If it was intended: ${acceptShrinkCommand(source, shrink)}`
 
 /**
  * Returns the command that begins the repair of a shrink. It shows a preview, and changes nothing without a further
- * step.
+ * step. With `hasWal`, it names no dump for tables, because the WAL has the exact rows.
  */
 export function formatUndoCommand(
   source: string,
   { table, tables, heldId }: Pick<Shrink, 'table' | 'tables' | 'heldId'>,
+  hasWal = false,
 ): string {
   const names = tables ?? (table === undefined ? [] : [table])
   return names.length > 0
-    ? formatTableRestoreCommand(source, heldId, ...names)
+    ? formatTableRestoreCommand(source, hasWal ? undefined : heldId, ...names)
     : `holdfast restore ${source} ${heldId} --in-place`
 }
 
@@ -240,12 +241,12 @@ export function formatUndoCommand(
  * Describes shrunken tables that raise no alarm, in one sentence for each backup, with the command that restores them
  * together.
  */
-export function describeTableShrinks(source: string, shrinks: readonly TableShrink[]): string[] {
+export function describeTableShrinks(source: string, shrinks: readonly TableShrink[], hasWal = false): string[] {
   // The rows of a queue must not be copied back with the rows of an ordinary table.
   const groups = Map.groupBy(shrinks, ({ id, heldId, verdict }) => `${id} ${heldId} ${verdict === 'repeated'}`)
   return [...groups.values()].map((group) => {
     const { id, heldId } = group[0] as TableShrink
-    const undo = formatUndoCommand(source, { heldId, tables: group.map(({ table }) => table) })
+    const undo = formatUndoCommand(source, { heldId, tables: group.map(({ table }) => table) }, hasWal)
     return `${formatList(group.map(describeTableLoss))} in ${id}, so ${heldId} is held. If that was an accident: ${undo}`
   })
 }

@@ -185,10 +185,16 @@ export const describeTableDrop = ({ deleted, ...drop }: TableDrop): string =>
     ? describeTableLoss(drop)
     : describeTableChange({ table: drop.table, kind: 'deleted', rows: deleted })
 
-/** Describes a change with the command that begins its repair. */
-export function adviseOnTableChange(source: string, change: TableChange & { isHeld?: boolean }): string {
+/** Describes a change with the command that begins its repair. With `hasWal`, that command searches the WAL first. */
+export function adviseOnTableChange(
+  source: string,
+  change: TableChange & { isHeld?: boolean },
+  hasWal = false,
+): string {
   const { table, kind, heldId, isHeld } = change
   const undo =
-    kind === 'updated' ? formatRevertCommand(source, table) : formatTableRestoreCommand(source, heldId, table)
+    kind === 'updated'
+      ? formatRevertCommand(source, table)
+      : formatTableRestoreCommand(source, hasWal ? undefined : heldId, table)
   return `${describeTableChange(change)} after ${heldId}${isHeld ? ', which is kept on hold' : ''}. If that was an accident: ${undo}`
 }

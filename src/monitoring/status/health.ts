@@ -248,7 +248,7 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
           text: `The database is in a new cluster. ${reason.text}`,
           command: `holdfast restore ${source} --in-place --time ${earlierEnd}`,
         }
-      : { ...reason, command: formatUndoCommand(source, shrink) }
+      : { ...reason, command: formatUndoCommand(source, shrink, facts.history?.walSource !== undefined) }
   }
   if (run !== undefined)
     yield { ...backUp, code: 'backupFailed', text: 'The last backup failed', command: showRun(run), run }

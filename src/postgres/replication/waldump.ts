@@ -79,6 +79,8 @@ export interface WalCommit {
   subxids: number[]
   at: string
   lsn: string
+  /** True if it has a replication origin, as the transactions of a subscription do. */
+  isReplicated?: true
 }
 
 /** Numbers of rows. */
@@ -94,6 +96,7 @@ const TIME = String.raw`\d{4}-\d\d-\d\d \d\d:\d\d:\d\d\.\d{6}`
 /** Captures the outcome, the ID of a prepared transaction, and the time. */
 const TRANSACTION_END = new RegExp(String.raw`^(COMMIT|ABORT|PREPARE)(?:_PREPARED (\d+):)? (${TIME})`)
 const SUBXIDS = /; subxacts: ([\d ]+)/
+const ORIGIN = /; origin: node \d/
 const RELATION = /blkref #0: rel \d+\/(\d+)\/(\d+)/
 const FLAGS = /flags:? 0x([0-9A-Fa-f]+)/
 const TUPLES = /^MULTI_INSERT(?:\+INIT)? (?:ntuples: )?(\d+)/
@@ -144,7 +147,8 @@ export function parseCommit(record: WalRecord): WalCommit | undefined {
   // Build new strings. A substring keeps its whole source string in memory, which would eventually retain all of the
   // output.
   const at = new Date(`${time.replace(' ', 'T')}Z`).toISOString()
-  return { xid: prepared ? Number(prepared) : record.xid, subxids, at, lsn: formatLsn(parseLsn(record.lsn)) }
+  const commit = { xid: prepared ? Number(prepared) : record.xid, subxids, at, lsn: formatLsn(parseLsn(record.lsn)) }
+  return ORIGIN.test(record.description) ? { ...commit, isReplicated: true } : commit
 }
 
 /** Parses a heap record into row change counts. `database` is an OID, and `file` a file node. */

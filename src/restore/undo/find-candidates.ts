@@ -1,16 +1,30 @@
-/** Searches the WAL backwards for the transactions that changed the most rows of some tables, or the tables themselves. */
+/** Searches the WAL backwards for the transactions and bursts that changed the most rows of some tables, or the tables themselves. */
 import { formatCommitTime, type UndoCandidate, type WalSearch } from '../../contract/undo.ts'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { plural, printable } from '../../core/format.ts'
 import type { DriverContext } from '../../core/progress.ts'
+import type { Repair } from '../../core/records/repair.ts'
 import { parseLsn, segmentNumberAt } from '../../core/wal/lsns.ts'
 import type { WalRecordReader } from '../../driver-kit/capabilities.ts'
+import { type Burst, BurstFinder } from './find-bursts.ts'
+import { NamedTransactions } from './named-transactions.ts'
+import { isRepairTransaction } from './propose-candidates.ts'
 import { MANAGERS, TransactionReader, type WalTransaction } from './read-transactions.ts'
 import type { SearchedTables } from './searched-tables.ts'
+import {
+  containsGroup,
+  formatUndoValues,
+  mergeGroups,
+  overlaps,
+  type TransactionGroup,
+  toGroup,
+} from './transaction-groups.ts'
 
 const RANGE_BYTES = 64 * 1024 ** 2
-/** The number of deletions, of updates, of each kind of DDL and of minutes in a result. */
+/** The number of deletions, of updates, of inserts, of each kind of DDL and of minutes in a result. */
 const LISTED = 10
+const LISTED_TABLES = 20
+const ROW_VERBS = ['deleted', 'updated', 'inserted'] as const
 /** A search does not stop in the middle of a transaction with this many rows, unless it reaches its limit. */
 const LARGE_TRANSACTION_ROWS = 1000
 
@@ -24,18 +38,29 @@ export interface CandidateQuery extends DriverContext {
   start: { lsn: string; time: string }
   end: string
   maxBytes: number
-  /** A transaction or subtransaction that ends the search. It is a candidate whatever it has changed. */
-  xid?: number
+  /** The values of `--undo`. The search ends once it has their transactions, whatever those have changed. */
+  undo?: readonly string[]
+  /** The transactions of these copy-backs are part of no burst. */
+  repairs?: readonly Repair[]
   /** Returns true if the search can stop with this result. */
   isEnough?(search: WalSearch): boolean
 }
 
-/** A result, with the details of each candidate by its ID. `named` is the candidate for `xid`. */
+/** What the values of `--undo` select. */
+export type NamedCandidate =
+  /** `leftOut` has the largest of the other transactions in a range. */
+  | { kind: 'found'; candidate: UndoCandidate; leftOut: UndoCandidate[] }
+  /** The value matches no transaction, begins before the searched WAL, or partly overlaps another range. */
+  | { kind: 'missing' | 'incomplete' | 'overlapping'; value: string }
+  /** The range has several shapes. The largest are listed. */
+  | { kind: 'ambiguous'; value: string; choices: UndoCandidate[] }
+
+/** The result of a search. */
 export interface FoundCandidates {
   search: WalSearch
   /** Returns the transactions of a candidate in commit order. May read the WAL again. */
   listTransactions(candidate: UndoCandidate): Promise<WalTransaction[]>
-  named?: UndoCandidate
+  named?: NamedCandidate
 }
 
 /** Splits segments into ranges that are read at once, newest first. */
@@ -61,8 +86,8 @@ export async function findCandidates(query: CandidateQuery): Promise<FoundCandid
   const tally = createTally(query)
   const transactions = new TransactionReader(query.database, tally.add)
   const isLarge = (transaction: WalTransaction) => {
-    const { deleted, updated } = tables.describe(transaction)
-    return deleted + updated >= LARGE_TRANSACTION_ROWS
+    const { searched } = tables.describe(transaction)
+    return ROW_VERBS.some((verb) => searched[verb] >= LARGE_TRANSACTION_ROWS)
   }
   const range = { from: end, to: end, bytes: 0, isComplete: false, limits: [] as string[] }
   const startSegment = segmentNumberAt(parseLsn(start.lsn), reader.segmentBytes)
@@ -85,11 +110,12 @@ export async function findCandidates(query: CandidateQuery): Promise<FoundCandid
     range.bytes += (segments.last - segments.first + 1) * reader.segmentBytes
     range.isComplete = segments.first <= startSegment
     range.from = range.isComplete ? start.time : (transactions.oldestCommit ?? end)
-    const { search, named } = tally.summarize(range)
-    if (named || range.bytes >= maxBytes) break
-    if (range.isComplete && !transactions.pending.some(tally.isInWindow)) break
-    if (query.isEnough?.(search) && !transactions.pending.some(isLarge)) break
+    tally.prune(transactions)
+    if (range.bytes >= maxBytes || (range.isComplete && !transactions.pending.some(tally.isInWindow))) break
+    if (query.undo && tally.named.every((value) => value.isComplete(transactions))) break
+    if (query.isEnough?.(tally.summarize(range)) && !transactions.pending.some(isLarge)) break
   }
+  const unreached = range.isComplete ? undefined : tally.named.find((value) => !value.isComplete(transactions))
   transactions.finish()
 
   // The changes to a file that only the WAL reveals were read before the file was known.
@@ -100,16 +126,90 @@ export async function findCandidates(query: CandidateQuery): Promise<FoundCandid
     range.limits.push(
       `Changes of ${printable(name)} ${side} its rewrite at ${formatCommitTime(at)} may be missing, because no backup has recorded its file`,
     )
-  return tally.summarize(range)
+  return {
+    search: tally.summarize(range),
+    named: query.undo && tally.selectNamed(unreached),
+    listTransactions: (candidate) => readGroups(query, tally.getGroups(candidate)),
+  }
+}
+
+/** Returns the group of one transaction. A copy-back has a shape of its own, so that it is part of no burst or range. */
+function describeTransaction({ tables, repairs = [] }: CandidateQuery, transaction: WalTransaction): TransactionGroup {
+  const { xid, at } = transaction
+  const group = toGroup(transaction, tables.describe(transaction))
+  return repairs.some((repair) => isRepairTransaction(repair, xid, at)) ? { ...group, shape: `repair ${xid}` } : group
+}
+
+/** Returns the transactions of some groups in commit order. Only those of a run have to be read again. */
+async function readGroups(query: CandidateQuery, groups: readonly TransactionGroup[]) {
+  const { reader, database } = query
+  const found = new Map(groups.map(({ first: { transaction } }) => [transaction.xid, transaction]))
+  const runs = groups.filter(({ count }) => count > 1)
+  if (runs.length > 0) {
+    const transactions = new TransactionReader(database, (transaction) => {
+      const single = describeTransaction(query, transaction)
+      const run = runs.find((group) => containsGroup(group, single))
+      // The search has seen earlier WAL than this reader, and knows whether anything is missing.
+      if (run) found.set(transaction.xid, { ...transaction, isPartial: run.isPartial && transaction.isPartial })
+    })
+    const { firstSegment: first, last: commit } = runs.reduce(mergeGroups)
+    const { segmentBytes } = reader
+    const ranges = [...splitIntoRanges({ first, last: segmentNumberAt(commit.position, segmentBytes), segmentBytes })]
+    for (const [index, segments] of ranges.entries()) {
+      transactions.startRange(segments.first)
+      await readRange(reader, { ...segments, next: ranges[index + 1] }, MANAGERS, (lines) =>
+        transactions.addLines(lines),
+      )
+      transactions.endRange()
+    }
+    transactions.finish()
+  }
+  return [...found.values()].sort((a, b) => compareLsns(b, a))
 }
 
 /** Sorts the newest first. */
 const compareLsns = (a: { lsn: string }, b: { lsn: string }): number => Number(parseLsn(b.lsn) - parseLsn(a.lsn))
 
-/** Keeps the largest transactions of each kind, and the sums of all. */
-function createTally({ tables, start, xid }: CandidateQuery) {
-  type Entry = { candidate: UndoCandidate; transaction: WalTransaction; size: number }
-  const lists = new Map<string, Entry[]>()
+/** Returns the size by which a group is listed. A deletion counts with its cascades. */
+function measure({ searched, tables }: TransactionGroup, verb: (typeof ROW_VERBS)[number]): number {
+  if (verb !== 'deleted' || searched.deleted === 0) return searched[verb]
+  let rows = 0
+  for (const { deleted } of tables.values()) rows += deleted
+  return rows
+}
+
+/** Lists that keep their `LISTED` largest entries. Among equal ones, they keep the newest. */
+class LargestLists<Item> {
+  readonly #lists = new Map<string, { item: Item; size: number; position: bigint }[]>()
+
+  add(name: string, item: Item, size: number, position: bigint): void {
+    const list = this.#lists.get(name) ?? []
+    const index = list.findIndex((other) => other.size < size || (other.size === size && other.position < position))
+    list.splice(index < 0 ? list.length : index, 0, { item, size, position })
+    if (list.length > LISTED) list.pop()
+    this.#lists.set(name, list)
+  }
+
+  list(): Item[] {
+    return [...new Set([...this.#lists.values()].flat().map(({ item }) => item))]
+  }
+}
+
+/** Adds an item to the lists for each kind of change that its group has made to the searched tables. */
+function keepLargest<Item>(lists: LargestLists<Item>, item: Item, group: TransactionGroup, prefix = ''): void {
+  const { searched, last } = group
+  if (searched.ddl) lists.add(searched.ddl, item, 0, last.position)
+  for (const verb of ROW_VERBS)
+    if (searched[verb] > 0) lists.add(prefix + verb, item, measure(group, verb), last.position)
+}
+
+/** Keeps the largest transactions of each kind, the runs that may be bursts, and the sums of all. */
+function createTally(query: CandidateQuery) {
+  const { tables, start, undo = [] } = query
+  const singles = new LargestLists<TransactionGroup>()
+  const bursts = new BurstFinder()
+  const named = undo.map((text) => new NamedTransactions(text))
+  const groupsByCandidate = new Map<string, TransactionGroup[]>()
   const minutes = new Map<string, WalSearch['minutes'][number]>()
   const totals = { deleted: 0, updated: 0 }
   const rewrites: WalTransaction[] = []
@@ -117,55 +217,117 @@ function createTally({ tables, start, xid }: CandidateQuery) {
   const isInWindow = ({ lsn }: WalTransaction) => parseLsn(lsn) >= startLsn
   let unknownDrops = 0
 
-  function keep(kind: string, entry: Entry): void {
-    const list = lists.get(kind) ?? []
-    const isBehind = ({ size, candidate }: Entry) =>
-      size < entry.size || (size === entry.size && candidate.time < entry.candidate.time)
-    const index = list.findIndex(isBehind)
-    list.splice(index < 0 ? list.length : index, 0, entry)
-    if (list.length > LISTED) list.pop()
-    lists.set(kind, list)
-  }
-
   function add(transaction: WalTransaction): void {
-    if (!isInWindow(transaction)) return
-    const candidate = tables.describe(transaction)
+    const group = describeTransaction(query, transaction)
+    const { searched } = group
+    if (group.first.position < startLsn) return
     if (tables.mayReplaceFile(transaction)) rewrites.push(transaction)
-    if (candidate.table === undefined && tables.dropsUnknownTable(transaction)) {
-      if (tables.parts.size === 0) candidate.ddl = 'dropped'
-      else unknownDrops += 1
+    if (searched.table === undefined && tables.dropsUnknownTable(transaction)) {
+      if (tables.isKnown) unknownDrops += 1
+      else searched.ddl = 'dropped'
     }
 
-    const { deleted, updated, ddl, time } = candidate
-    if (xid !== undefined && (transaction.xid === xid || transaction.subxids.includes(xid)))
-      keep('named', { candidate, transaction, size: 0 })
-    if (ddl) keep(ddl, { candidate, transaction, size: 0 })
-    if (updated > 0) keep('updated', { candidate, transaction, size: updated })
-    totals.updated += updated
-    if (deleted === 0) return
+    // DDL is judged one transaction at a time.
+    const hasDdl = transaction.events.length > 0 && [...group.tables.values()].some(({ ddl }) => ddl)
+    if (group.tables.size > 0 && !hasDdl) bursts.add(group)
+    for (const value of named) value.add(group)
+    if (searched.table === undefined && !searched.ddl) return
 
-    keep('deleted', { candidate, transaction, size: deleted })
-    totals.deleted += deleted
-    const minute = `${time.slice(0, 16)}:00.000Z`
+    // Each shape and size has its own lists, so that the batches of a burst cannot crowd out another transaction.
+    keepLargest(singles, group, group, `${group.sizeClass} ${group.shape} `)
+    totals.updated += searched.updated
+    totals.deleted += searched.deleted
+    if (searched.deleted === 0) return
+    const minute = `${transaction.at.slice(0, 16)}:00.000Z`
     const { rows = 0, transactions = 0 } = minutes.get(minute) ?? {}
-    minutes.set(minute, { minute, rows: rows + deleted, transactions: transactions + 1 })
+    minutes.set(minute, { minute, rows: rows + searched.deleted, transactions: transactions + 1 })
   }
 
-  function summarize(range: Omit<WalSearch, 'candidates' | 'totals' | 'minutes'>): FoundCandidates {
-    const entries = [...lists.values()].flat()
+  function prune({ pending, oldestCommit }: TransactionReader): void {
+    const unreported = pending.reduce((latest, { at }) => (at > latest ? at : latest), oldestCommit ?? '')
+    if (unreported) bursts.prune(Date.parse(unreported))
+  }
+
+  function toCandidate(
+    { groups, isPartial, ...flags }: Burst,
+    undo = formatUndoValues(groups, { isBurst: true }),
+  ): UndoCandidate {
+    const all = groups.reduce(mergeGroups)
+    const toCommit = ({ xid, lsn, at }: WalTransaction) => ({ xid, lsn, time: at })
+    const touched = tables.listTouched(all)
+    groupsByCandidate.set(undo.join(), groups)
+    return {
+      ...toCommit(all.last.transaction),
+      ...all.searched,
+      ...flags,
+      transactions: all.count,
+      first: all.count > 1 ? toCommit(all.first.transaction) : undefined,
+      undo,
+      tables: touched.slice(0, LISTED_TABLES),
+      moreTables: touched.length > LISTED_TABLES ? touched.length - LISTED_TABLES : undefined,
+      isPartial: isPartial ?? all.isPartial,
+      isReplicated: groups.some(({ first }) => first.transaction.isReplicated) || undefined,
+    }
+  }
+
+  function summarize(range: Omit<WalSearch, 'candidates' | 'totals' | 'minutes'>): WalSearch {
+    // A burst takes the place of its transactions.
+    const period = { from: Date.parse(range.from), to: Date.parse(range.to), isComplete: range.isComplete }
+    const found = bursts.list(period, singles.list())
+    const parts = Map.groupBy(
+      found.flatMap(({ groups }) => groups),
+      ({ shape }) => shape,
+    )
+    const alone = singles
+      .list()
+      .filter((single) => !parts.get(single.shape)?.some((part) => containsGroup(part, single)))
+    const largest = new LargestLists<Burst>()
+    for (const burst of [...found, ...alone.map((single) => ({ groups: [single] }))])
+      keepLargest(largest, burst, burst.groups.reduce(mergeGroups))
+
+    groupsByCandidate.clear()
     const busiest = [...minutes.values()].sort((a, b) => b.rows - a.rows).slice(0, LISTED)
     const drops =
       unknownDrops > 0 ? [`Not attributed: ${plural(unknownDrops, 'drop')} of a table that no backup has`] : []
-    const search = {
+    return {
       ...range,
       totals,
       limits: [...range.limits, ...drops],
-      candidates: [...new Set(entries.map(({ candidate }) => candidate))].sort(compareLsns),
+      candidates: largest
+        .list()
+        .map((burst) => toCandidate(burst))
+        .sort(compareLsns),
       minutes: busiest.sort((a, b) => a.minute.localeCompare(b.minute)),
     }
-    const transactions = new Map(entries.map(({ transaction }) => [transaction.xid, transaction]))
-    const listTransactions = async ({ xid }: UndoCandidate) => [transactions.get(xid) ?? []].flat()
-    return { search, listTransactions, named: lists.get('named')?.[0]?.candidate }
   }
-  return { add, summarize, rewrites, isInWindow }
+
+  /** `unreached` is a value whose transactions may lie before the searched WAL. */
+  function selectNamed(unreached?: NamedTransactions): NamedCandidate {
+    const selections = named.map((value) => value.select())
+    const describe = (choices: TransactionGroup[][]) =>
+      choices.slice(0, LISTED).map((groups) => toCandidate({ groups }))
+    for (const { text: value, choices } of selections) {
+      if (choices.length === 0) return { kind: 'missing', value }
+      if (value === unreached?.text && value.includes('..')) return { kind: 'incomplete', value }
+      if (choices.length > 1) return { kind: 'ambiguous', value, choices: describe(choices) }
+    }
+
+    // A transaction that two values name counts once.
+    const choices = selections.flatMap((selection) => selection.choices)
+    const groups: TransactionGroup[] = []
+    const isNew = (group: TransactionGroup) => !groups.some((known) => containsGroup(known, group))
+    for (const group of choices.flat().sort((a, b) => b.count - a.count)) if (isNew(group)) groups.push(group)
+    const isOverlapping = (group: TransactionGroup) => groups.some((other) => other !== group && overlaps(group, other))
+    const overlapping = selections.find((selection) =>
+      selection.choices.flat().some((group) => groups.includes(group) && isOverlapping(group)),
+    )
+    if (overlapping) return { kind: 'overlapping', value: overlapping.text }
+
+    const values = new Set(choices.flatMap((choice) => formatUndoValues(choice, { isBurst: true })))
+    const leftOut = describe(selections.flatMap((selection) => selection.leftOut.filter(isNew).map((group) => [group])))
+    return { kind: 'found', candidate: toCandidate({ groups }, [...values]), leftOut }
+  }
+
+  const getGroups = ({ undo }: UndoCandidate) => groupsByCandidate.get(undo.join()) ?? []
+  return { add, prune, summarize, selectNamed, getGroups, named, rewrites, isInWindow }
 }

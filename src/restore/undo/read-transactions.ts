@@ -16,12 +16,16 @@ import {
 } from '../../postgres/replication/waldump.ts'
 
 /** The resource managers whose records are needed. */
-export const MANAGERS = ['Heap', 'Standby', 'Storage', 'Transaction'] as const
+export const MANAGERS = ['Heap', 'Heap2', 'Standby', 'Storage', 'Transaction'] as const
 
-/** The changed rows in one file. `rekeyed` counts the updates that may have changed a key. */
+/**
+ * The changed rows in one file. `rekeyed` counts the updates that may have changed a key. A row that moves to another
+ * partition is an update, and counts as -1 in `inserted`, so that the sum of all partitions has only the new rows.
+ */
 export interface FileChanges {
   deleted: number
   updated: number
+  inserted: number
   rekeyed: number
 }
 
@@ -46,6 +50,7 @@ function addRows({ files }: Changes, file: number, rows: FileChanges): void {
   if (!sum) return void files.set(file, rows)
   sum.deleted += rows.deleted
   sum.updated += rows.updated
+  sum.inserted += rows.inserted
   sum.rekeyed += rows.rekeyed
 }
 
@@ -55,13 +60,13 @@ export class TransactionReader {
   pending: WalTransaction[] = []
   /** The time (ISO 8601) of the oldest commit so far. */
   oldestCommit: string | undefined
+  /** Transactions from this ID on have begun inside the current range, or later. */
+  nextXid: number | undefined
   readonly #open = new Map<number, Changes>()
   readonly #database: number
   readonly #report: (transaction: WalTransaction) => void
   #firstSegment = 0
   #hasCommit = false
-  /** Transactions from this ID on have begun inside the current range, or later. */
-  #nextXid: number | undefined
 
   constructor(database: number, report: (transaction: WalTransaction) => void) {
     this.#database = database
@@ -73,14 +78,14 @@ export class TransactionReader {
   /** Begins the range that ends where the previous one began. */
   startRange(firstSegment: number): void {
     this.#firstSegment = firstSegment
-    this.#nextXid = undefined
+    this.nextXid = undefined
     this.#hasCommit = false
   }
 
   addLines(lines: readonly string[]): void {
     for (const line of lines) {
       const record = parseRecord(line)
-      if (record?.manager === 'Heap') this.#addRow(record)
+      if (record?.manager === 'Heap' || record?.manager === 'Heap2') this.#addRow(record)
       else if (record?.manager === 'Transaction') this.#endTransaction(record)
       else if (record?.manager === 'Standby' || record?.manager === 'Storage') this.#addEvent(record)
     }
@@ -106,15 +111,16 @@ export class TransactionReader {
   }
 
   #addRow(record: WalRecord): void {
-    const change = record.description.startsWith('INSERT') ? undefined : parseChange(record)
-    if (change?.database !== this.#database || change.changes.inserts !== 0) return
-    const { deletes: deleted, updates: updated } = change.changes
-    const rekeyed = record.description.includes('KEYS_UPDATED') ? updated : 0
-    addRows(this.#getChanges(record.xid), change.file, { deleted, updated, rekeyed })
+    const change = parseChange(record)
+    if (change?.database !== this.#database) return
+    const { deletes: deleted, updates: updated, inserts } = change.changes
+    const inserted = updated > 0 && record.description.startsWith('DELETE') ? -1 : inserts
+    const rekeyed = updated > 0 && record.description.includes('KEYS_UPDATED') ? updated : 0
+    addRows(this.#getChanges(record.xid), change.file, { deleted, updated, inserted, rekeyed })
   }
 
   #addEvent(record: WalRecord): void {
-    this.#nextXid ??= parseNextXid(record)
+    this.nextXid ??= parseNextXid(record)
     // Checkpoints repeat the current locks without a transaction.
     if (record.xid === 0) return
     const locks = parseLocks(record, this.#database).map((locked) => ({ locked }))
@@ -137,7 +143,7 @@ export class TransactionReader {
   }
 
   #hasBegunInRange(xid: number): boolean {
-    return this.#nextXid !== undefined && !xidPrecedes(xid, this.#nextXid)
+    return this.nextXid !== undefined && !xidPrecedes(xid, this.nextXid)
   }
 
   #collect(transaction: WalTransaction): void {

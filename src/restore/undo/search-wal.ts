@@ -14,7 +14,6 @@ import { removeMarkedDir } from '../../driver-kit/scratch-dir.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { readHistory } from '../../monitoring/status/read-history.ts'
 import { withLiveSession } from '../../postgres/restore/restore-sessions.ts'
-import { toWalXid } from '../../postgres/replication/wal-files.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
 import { describeWindowEnd } from '../history/choose-route.ts'
@@ -31,7 +30,7 @@ import { removeOrphanedDirs } from '../../driver-kit/orphaned-dirs.ts'
 export const SEARCH_BYTES = { min: 1024 ** 3, max: 8 * 1024 ** 3 }
 const LIVE_TIMEOUT_MS = 6_000
 
-/** A request for the mistake in some tables, whose names are as the user typed them. */
+/** A request for the mistake in some tables, whose names are as the user typed them. Without any, all are searched. */
 export interface MistakeQuery {
   source: string
   tables: readonly string[]
@@ -49,6 +48,8 @@ export interface MistakeSearch extends FoundCandidates {
   proposed: UndoCandidate[]
   /** The loss that the dumps show, if the search has not reached it. Nothing is proposed then. */
   earlierLoss?: TableDrop
+  /** The ID of the dump that a repair without the WAL would use. */
+  dumpId?: string
   history: RecoveryHistory
   window: HistoryWindow
   database: number
@@ -90,16 +91,23 @@ export async function searchWal(job: ReplayJob, history: RecoveryHistory, query:
   }
   const dumps = points.filter((point) => isProposable(point, points))
   const [dumped] = await readTableHistories(dumps, query.tables, readManifest)
-  const isUnlogged = tables.parts.size === 0 && dumped !== undefined
+  const isUnlogged = !tables.isKnown && dumped !== undefined
   const isNarrowed = query.where !== undefined || query.revert !== undefined
-  const drop = dumped && !isNarrowed ? findLikelyMistake(dumped, undefined, Date.now())?.drop : undefined
+  const likelyDrop = dumped && findLikelyMistake(dumped, undefined, Date.now())?.drop
+  const drop = isNarrowed ? undefined : likelyDrop
 
-  const xid = query.undo === undefined ? undefined : toWalXid(query.undo[0] ?? '')
+  const { undo } = query
+  const repairs = listRepairs(points)
   const decide = (found: WalSearch) => {
-    const search = markRepairs(found, listRepairs(points), tables.families)
-    const proposed = xid === undefined && !isUnlogged ? proposeCandidates(search, query) : []
-    const isBeyond = xid === undefined && isLossBeyondSearch(search, proposed, drop)
+    const search = markRepairs(found, repairs, tables.families)
+    const proposed = !undo && !isUnlogged ? proposeCandidates(search, query) : []
+    const isBeyond = !undo && isLossBeyondSearch(search, proposed, drop)
     return { search, proposed: isBeyond ? [] : proposed, earlierLoss: isBeyond ? drop : undefined }
+  }
+  const isEnough = (search: WalSearch) => {
+    if (search.bytes < SEARCH_BYTES.min) return false
+    const [likeliest] = decide(search).proposed
+    return !tables.isKnown || (likeliest !== undefined && !likeliest.isPartial)
   }
 
   const repository = listSourceRepositories(getSourceConfig(job.config, walSource)).find(
@@ -110,14 +118,11 @@ export async function searchWal(job: ReplayJob, history: RecoveryHistory, query:
     const reader = await pointInTime?.openRecords?.({ signal, onProgress, dir, manifest, timeline: window.timeline })
     if (!reader) throw errors.unexpected(`${walSource} cannot read its WAL`, { object: walSource })
     const found = await findCandidates({
-      ...{ signal, onProgress, reader, database, tables, xid },
+      ...{ signal, onProgress, reader, database, tables, undo, repairs },
       start: window.from,
       end: window.completeAt,
       maxBytes: query.maxBytes ?? SEARCH_BYTES.max,
-      isEnough: (search) =>
-        xid === undefined &&
-        search.bytes >= SEARCH_BYTES.min &&
-        (tables.parts.size === 0 || decide(search).proposed.length > 0),
+      isEnough: undo ? undefined : isEnough,
     })
     const { limits } = found.search
     if (window.endReason !== 'last-commit') limits.push(`Later WAL cannot be used: ${describeWindowEnd(window)}`)
@@ -125,7 +130,8 @@ export async function searchWal(job: ReplayJob, history: RecoveryHistory, query:
       limits.push('The live database did not answer, so new partitions and dropped columns were not recognized')
     else if (isUnlogged) limits.push('The WAL has no rows of unlogged tables')
     const liveTables = live?.tables ?? {}
-    return { ...found, ...decide(found.search), history, window, database, liveTables, repository, reader }
+    const dumpId = likelyDrop?.from.id ?? dumped?.states.findLast(({ rows }) => rows !== undefined)?.id
+    return { ...found, ...decide(found.search), dumpId, history, window, database, liveTables, repository, reader }
   })
 }
 
@@ -142,7 +148,7 @@ async function probeCatalog(job: ReplayJob, source: string, window: HistoryWindo
 const getTableFiles = ({ consistency: { tableFiles, counters } }: Manifest): TableFiles =>
   tableFiles ?? Object.fromEntries(Object.entries(counters?.tables ?? {}).map(([name, [oid]]) => [name, [oid, oid, 0]]))
 
-/** Searches the stored WAL for one table, outside a workflow. Returns undefined if the source has no WAL. */
+/** Searches the stored WAL for one table or for all, outside a workflow. Returns undefined if the source has no WAL. */
 export async function listTableTransactions(
   context: WalRecoveryContext & DriverContext,
   query: MistakeQuery,

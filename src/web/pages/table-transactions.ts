@@ -3,7 +3,9 @@ import { html } from 'ghtml'
 import {
   describeChange,
   describeSearchRange,
+  formatRemarks,
   labelCandidate,
+  nameTransactions,
   type TableTransactions,
   type UndoCandidate,
 } from '../../contract/undo.ts'
@@ -27,10 +29,10 @@ export const renderSearchOffer = (source: string, table: string, person: Princip
     TITLE,
     canCause(person, 'probes')
       ? [
-          html`<p>The WAL shows which transactions deleted or updated the most rows. The audit log records the search under your name.</p>`,
+          html`<p>The WAL shows which transactions changed the most rows. The audit log records the search under your name.</p>`,
           renderSearchButton(source, table, false),
         ]
-      : html`<p>An operator can search the WAL for the transactions that deleted or updated the most rows.</p>`,
+      : html`<p>An operator can search the WAL for the transactions that changed the most rows.</p>`,
   )
 
 /** Renders the panel. With `canSearchFurther`, it offers a longer search if this one was incomplete. */
@@ -48,10 +50,10 @@ export function renderTransactions(
     const { xid, time } = candidate
     const label = labelCandidate(candidate)
     const isProposed = xid === found.proposed
-    const input = { source, tables: JSON.stringify([table]), undo: String(xid) }
+    const input = { source, tables: JSON.stringify([table]), undo: JSON.stringify(candidate.undo) }
     return [
-      html`<b>${formatLocalTime(time, 'seconds')}</b><small class="quiet">Transaction ${xid}</small>`,
-      html`<span>${capitalize(describeChange(candidate))}${label && ` (${label})`}</span> !${isProposed ? badge('warn', 'Stands out') : ''}`,
+      html`<b>${formatLocalTime(time, 'seconds')}</b><small class="quiet">${capitalize(nameTransactions(candidate))}</small>`,
+      html`<span>${capitalize(describeChange(candidate))}${formatRemarks(candidate)}</span> !${isProposed ? badge('warn', 'Stands out') : ''}`,
       label === 'maintenance'
         ? ''
         : actionBar(startForm(context, 'restore', 'Preview the undo', input, '', isProposed ? 'primary' : 'second')),
@@ -66,7 +68,7 @@ export function renderTransactions(
   return panel(TITLE, [
     found.candidates.length > 0
       ? renderTable(TITLE, ['Committed', 'Change', 'Actions'], found.candidates.map(renderRow))
-      : html`<p>No transaction has deleted or updated its rows.</p>`,
+      : html`<p>No transaction has changed its rows.</p>`,
     found.proposed === undefined && minutes.length > 0
       ? html`<p>No transaction stands out. These minutes had the most deletions:</p>!${renderTable('Deletions', ['Minute', 'Deleted', 'Transactions'], minutes)}`
       : '',

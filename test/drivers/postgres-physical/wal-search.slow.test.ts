@@ -76,13 +76,14 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
   it('counts what was committed, and tells maintenance from losses', async () => {
     const { candidates, ...rest } = await search()
     expect(candidates.map(describeChange).reverse()).toEqual([
-      'deleted 150 rows of public.t',
+      'inserted 1,000 rows of public.t',
+      'deleted 150 rows of public.t; inserted 70 rows of public.filler',
       'updated 850 rows of public.t',
       'rewrote public.t',
       'deleted 10 rows of public.t',
       'changed the columns of public.t',
       'dropped a column of public.t',
-      'truncated public.t',
+      'truncated public.t; truncated public.filler',
     ])
     expect(rest).toMatchObject({ isComplete: true, limits: [] })
   })
@@ -99,7 +100,7 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
     const broken = await search({ missing: segments.at(-68) })
     for (const { candidates, isComplete } of [await search({ maxBytes: 1 }), broken])
       expect([candidates.map(describeChange).at(-1), isComplete]).toEqual([
-        'deleted at least 50 rows of public.t',
+        expect.stringMatching(/^deleted at least 50 rows of public.t; inserted at least/),
         false,
       ])
     expect(broken.limits).toEqual([expect.stringContaining('is missing')])
