@@ -246,7 +246,7 @@ async function backUpOrDiscard(
 async function createRecoveryPoint(
   run: Run,
   input: ParsedInput<'backup'>,
-  { host, driver, staged }: ResolvedSource,
+  { host, driver, staged, walSource }: ResolvedSource,
   placement: Placement,
   hasAlternative: boolean,
 ): Promise<PublishedPoint> {
@@ -310,7 +310,7 @@ async function createRecoveryPoint(
   run.warn('forked-history', forkWarning)
   run.warn('unapplied-config', configWarning)
   if (shrink && kind !== 'pre_restore')
-    run.warn('source-shrank', shrinkWarning(source, shrink, resolved.walSource !== undefined))
+    run.warn('source-shrank', shrinkWarning(source, shrink, walSource !== undefined))
   if (staged)
     await step('removeSnapshot', () =>
       worker.removeSnapshot({ source, id }, id).catch((error: unknown) => {

@@ -40,8 +40,8 @@ beforeAll(async () => {
     'delete from logs where ctid in (select ctid from logs_3 limit 800) and day = 3',
     'drop table logs_1, logs_2',
     'insert into invoices select generate_series(1, 300)',
-    `select pg_replication_origin_create('pg_1')`,
-    `select pg_replication_origin_session_setup('pg_1'); delete from mirrored where id <= 20`,
+    `select pg_replication_origin_create('publisher')`,
+    `select pg_replication_origin_session_setup('publisher'); delete from mirrored where id <= 20`,
     ...[10, 20, 30, 40, 50].flatMap((id) => [
       `delete from mixed where id = ${id}`,
       `update mixed set note = 'x' where id = ${id + 1}`,

@@ -34,6 +34,7 @@ import {
 } from '../../core/retention/shrink.ts'
 import { listOwnerIds } from '../../repository/catalog/layout.ts'
 import { hasSeparateArchives, listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
+import { hasSearchableWal } from '../../drivers/registry.ts'
 import { listRetiredSources } from '../../config/discovery/retired-sources.ts'
 import { suggestUndelete } from '../../repository/undelete.ts'
 import type { CollectorOptions } from '../../monitoring/status/recovery-windows.ts'
@@ -184,6 +185,7 @@ function showPoint(
     const summary = (marked?.points ?? points).find((point) => point.id === id)
     const { storageClasses, fork } = summary ?? {}
     const shrink = findUnacceptedShrink(points)
+    const hasWal = hasSearchableWal(config, source)
     const dependents = points.filter(({ parents }) => parents.includes(id)).map((point) => point.id)
     context.output.result(
       {
@@ -206,13 +208,14 @@ function showPoint(
         storageClasses && `storage classes: ${storageClasses.join(', ')}`,
         others.length > 0 ? `in ${repository}; also in ${others.join(', ')}` : undefined,
         ...readers.map((recipient) => `readable with the key ${abbreviateRecipient(recipient)}`),
-        shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink) : undefined,
+        shrink && findShrinkHold(points)?.id === id ? shrinkWarning(source, shrink, hasWal) : undefined,
         ...describeTableShrinks(
           source,
           listOtherTableShrinks(points).filter(({ heldId }) => heldId === id),
+          hasWal,
         ),
         ...listTableChanges(points).flatMap((change) =>
-          change.heldId === id ? adviseOnTableChange(source, change) : [],
+          change.heldId === id ? adviseOnTableChange(source, change, hasWal) : [],
         ),
         ...verifications.flatMap(formatVerificationRecord),
         ...holds.map(formatHold),

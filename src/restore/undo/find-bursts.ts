@@ -34,6 +34,12 @@ interface SearchedPeriod {
   isComplete: boolean
 }
 
+/** The runs of one shape and size class. Only small transactions have `dense` runs. */
+interface Runs {
+  plain: RunList
+  dense?: RunList
+}
+
 const isSmall = ({ sizeClass }: TransactionGroup) => sizeClass <= SMALL.maxSizeClass
 const getLimits = (group: TransactionGroup) => (isSmall(group) ? SMALL : LARGE)
 const isLongEnough = (run: TransactionGroup) => run.count >= getLimits(run).minCount
@@ -95,11 +101,11 @@ export function completeBurst(run: TransactionGroup, others: readonly Transactio
 /** Receives all transactions of a search in any order, and keeps a bounded number of their runs. */
 export class BurstFinder {
   /** By shape, and then by size class. */
-  readonly #shapes = new Map<string, Map<number, { plain: RunList; dense?: RunList }>>()
+  readonly #shapes = new Map<string, Map<number, Runs>>()
 
   add(transaction: TransactionGroup): void {
-    let classes = this.#shapes.get(transaction.shape)
-    if (!classes) this.#shapes.set(transaction.shape, (classes = new Map()))
+    const classes = this.#shapes.get(transaction.shape) ?? new Map<number, Runs>()
+    this.#shapes.set(transaction.shape, classes)
     let lists = classes.get(transaction.sizeClass)
     if (!lists) {
       const dense = isSmall(transaction) ? new RunList(DENSE.gapMs) : undefined

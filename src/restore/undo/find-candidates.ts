@@ -128,7 +128,7 @@ export async function findCandidates(query: CandidateQuery): Promise<FoundCandid
     )
   return {
     search: tally.summarize(range),
-    named: query.undo && tally.selectNamed(unreached),
+    named: query.undo && selectNamed(tally, unreached),
     listTransactions: (candidate) => readGroups(query, tally.getGroups(candidate)),
   }
 }
@@ -244,8 +244,8 @@ function createTally(query: CandidateQuery) {
   }
 
   function prune({ pending, oldestCommit }: TransactionReader): void {
-    const unreported = pending.reduce((latest, { at }) => (at > latest ? at : latest), oldestCommit ?? '')
-    if (unreported) bursts.prune(Date.parse(unreported))
+    if (oldestCommit === undefined) return
+    bursts.prune(pending.reduce((latest, { at }) => Math.max(latest, Date.parse(at)), Date.parse(oldestCommit)))
   }
 
   function toCandidate(
@@ -301,33 +301,35 @@ function createTally(query: CandidateQuery) {
     }
   }
 
-  /** `unreached` is a value whose transactions may lie before the searched WAL. */
-  function selectNamed(unreached?: NamedTransactions): NamedCandidate {
-    const selections = named.map((value) => value.select())
-    const describe = (choices: TransactionGroup[][]) =>
-      choices.slice(0, LISTED).map((groups) => toCandidate({ groups }))
-    for (const { text: value, choices } of selections) {
-      if (choices.length === 0) return { kind: 'missing', value }
-      if (value === unreached?.text && value.includes('..')) return { kind: 'incomplete', value }
-      if (choices.length > 1) return { kind: 'ambiguous', value, choices: describe(choices) }
-    }
+  const getGroups = ({ undo }: UndoCandidate) => groupsByCandidate.get(undo.join()) ?? []
+  return { add, prune, summarize, toCandidate, getGroups, named, rewrites, isInWindow }
+}
 
-    // A transaction that two values name counts once.
-    const choices = selections.flatMap((selection) => selection.choices)
-    const groups: TransactionGroup[] = []
-    const isNew = (group: TransactionGroup) => !groups.some((known) => containsGroup(known, group))
-    for (const group of choices.flat().sort((a, b) => b.count - a.count)) if (isNew(group)) groups.push(group)
-    const isOverlapping = (group: TransactionGroup) => groups.some((other) => other !== group && overlaps(group, other))
-    const overlapping = selections.find((selection) =>
-      selection.choices.flat().some((group) => groups.includes(group) && isOverlapping(group)),
-    )
-    if (overlapping) return { kind: 'overlapping', value: overlapping.text }
-
-    const values = new Set(choices.flatMap((choice) => formatUndoValues(choice, { isBurst: true })))
-    const leftOut = describe(selections.flatMap((selection) => selection.leftOut.filter(isNew).map((group) => [group])))
-    return { kind: 'found', candidate: toCandidate({ groups }, [...values]), leftOut }
+/** Joins the values of `--undo` into one candidate. `unreached` is a value whose transactions may lie before the searched WAL. */
+function selectNamed(
+  { named, toCandidate }: ReturnType<typeof createTally>,
+  unreached?: NamedTransactions,
+): NamedCandidate {
+  const selections = named.map((value) => value.select())
+  const describe = (choices: TransactionGroup[][]) => choices.slice(0, LISTED).map((groups) => toCandidate({ groups }))
+  for (const { text: value, choices } of selections) {
+    if (choices.length === 0) return { kind: 'missing', value }
+    if (value === unreached?.text && value.includes('..')) return { kind: 'incomplete', value }
+    if (choices.length > 1) return { kind: 'ambiguous', value, choices: describe(choices) }
   }
 
-  const getGroups = ({ undo }: UndoCandidate) => groupsByCandidate.get(undo.join()) ?? []
-  return { add, prune, summarize, selectNamed, getGroups, named, rewrites, isInWindow }
+  // A transaction that two values name counts once.
+  const choices = selections.flatMap((selection) => selection.choices)
+  const groups: TransactionGroup[] = []
+  const isNew = (group: TransactionGroup) => !groups.some((known) => containsGroup(known, group))
+  for (const group of choices.flat().sort((a, b) => b.count - a.count)) if (isNew(group)) groups.push(group)
+  const isOverlapping = (group: TransactionGroup) => groups.some((other) => other !== group && overlaps(group, other))
+  const overlapping = selections.find((selection) =>
+    selection.choices.flat().some((group) => groups.includes(group) && isOverlapping(group)),
+  )
+  if (overlapping) return { kind: 'overlapping', value: overlapping.text }
+
+  const values = new Set(choices.flatMap((choice) => formatUndoValues(choice, { isBurst: true })))
+  const leftOut = describe(selections.flatMap((selection) => selection.leftOut.filter(isNew).map((group) => [group])))
+  return { kind: 'found', candidate: toCandidate({ groups }, [...values]), leftOut }
 }

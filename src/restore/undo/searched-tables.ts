@@ -132,19 +132,24 @@ export class SearchedTables {
     const getCounts = ({ name }: TablePart) =>
       tables.get(name) ?? (tables.set(name, createCounts()).get(name) as ChangeCounts)
     const searched: SearchedChanges = createCounts()
+
+    // The rows that a rewrite copies into a new file are no new rows.
+    const locked = transaction.events.length > 0 ? this.#listLocked(transaction) : []
+    const copies = locked
+      .filter((part) => (this.#classify(transaction, part) ?? 'truncated') !== 'truncated')
+      .map((part) => this.#findFiles(transaction, part).created?.file)
     for (const [file, { deleted, updated, inserted }] of transaction.files) {
       const part = this.files.get(file)
       if (!part) continue
       for (const counts of part.root ? [getCounts(part.top ?? part), searched] : [getCounts(part.top ?? part)]) {
         counts.deleted += deleted
         counts.updated += updated
-        counts.inserted += inserted
+        if (!copies.includes(file)) counts.inserted += inserted
       }
       if (part.root) searched.table ??= part.root.name
     }
     searched.inserted = Math.max(0, searched.inserted)
 
-    const locked = transaction.events.length > 0 ? this.#listLocked(transaction) : []
     if (locked.length > 0) {
       for (const [top, parts] of Map.groupBy(locked, (part) => part.top ?? part)) {
         const { ddl, partitions } = this.#describeDdl(transaction, parts, () => top) ?? {}

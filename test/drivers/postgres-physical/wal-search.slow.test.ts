@@ -4,7 +4,7 @@ import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../../scripts/toolbox/find.ts'
 import { type Cluster, createCluster } from '../../../scripts/toolbox/postgres.ts'
-import { describeChange } from '../../../src/contract/undo.ts'
+import { describeChange, type UndoCandidate } from '../../../src/contract/undo.ts'
 import { createSilentContext } from '../../../src/core/progress.ts'
 import type { PitrBase } from '../../../src/core/wal/pitr-plan.ts'
 import { openSegmentReader } from '../../../src/drivers/postgres-physical/segment-reader.ts'
@@ -47,6 +47,12 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
       'alter table t alter b type bigint',
       'alter table t drop a',
       'truncate filler, t',
+      'create table batched as select generate_series(1, 7000) as id; create table other as select 1 as id',
+      // Each batch commits in a later segment than its deletion, and other work runs between the batches.
+      ...[0, 1, 2, 3, 4, 5, 6].flatMap((n) => [
+        `delete from batched where id <= least(${n + 1}000, 6200); select pg_switch_wal()`,
+        'update other set id = id + 1',
+      ]),
     ])
       await cluster.query(sql)
     const last = await queryValue(cluster.connection(), 'select pg_walfile_name(pg_switch_wal())')
@@ -65,13 +71,34 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
       binDir: cluster.binDir,
     })
 
-  async function search({ maxBytes = 2 ** 30, missing = '' } = {}) {
+  async function find({ maxBytes = 2 ** 30, missing = '', tables = ['t'], undo = undefined as string[] | undefined }) {
     const time = new Date().toISOString()
     const reader = await openReader(time, missing)
     const live = await withClient(cluster.connection(), {}, readLiveCatalog)
-    const scope = { reader, database: live.oid, tables: new SearchedTables(['t'], live), maxBytes }
-    return (await findCandidates({ ...createSilentContext(), ...scope, start: { lsn: start, time }, end: time })).search
+    const scope = { reader, database: live.oid, tables: new SearchedTables(tables, live), maxBytes, undo }
+    return findCandidates({ ...createSilentContext(), ...scope, start: { lsn: start, time }, end: time })
   }
+  const search = async (options = {}) => (await find(options)).search
+
+  it('lists the transactions of a burst in commit order, and selects the same ones by its range', async () => {
+    const found = await find({ tables: ['batched'] })
+    const burst = found.search.candidates.find(({ deleted }) => deleted > 0) as UndoCandidate
+    const transactions = await found.listTransactions(burst)
+    const deleted = transactions.map(({ files }) => Math.max(...[...files.values()].map((rows) => rows.deleted)))
+    expect([burst.deleted, deleted]).toEqual([6200, [1000, 1000, 1000, 1000, 1000, 1000, 200]])
+    expect(transactions.filter(({ isPartial }) => isPartial)).toEqual([])
+
+    const xids = transactions.map(({ xid }) => xid)
+    const select = async (...undo: string[]) => {
+      const { named, listTransactions } = await find({ tables: [], undo })
+      return named?.kind === 'found' ? (await listTransactions(named.candidate)).map(({ xid }) => xid) : named?.kind
+    }
+    expect(await select(...burst.undo)).toEqual(xids)
+    expect(await select(`${xids[3]}`, `${xids[0]}..${xids[1]}`, `${xids[0]}`)).toEqual([xids[0], xids[1], xids[3]])
+    expect(await select(`${burst.first?.time}..${burst.time}`)).toBe('ambiguous')
+    expect(await select(`${xids[0]}..${xids[2]}`, `${xids[1]}..${xids[3]}`)).toBe('overlapping')
+    expect(await select('99999')).toBe('missing')
+  })
 
   it('counts what was committed, and tells maintenance from losses', async () => {
     const { candidates, ...rest } = await search()
@@ -97,7 +124,7 @@ describe.each(VERSIONS)('the search of the WAL of PostgreSQL %i', { timeout: 120
   })
 
   it('says that it has not seen all, if its limit or a missing segment stops it', async () => {
-    const broken = await search({ missing: segments.at(-68) })
+    const broken = await search({ missing: segments.at(-75) })
     for (const { candidates, isComplete } of [await search({ maxBytes: 1 }), broken])
       expect([candidates.map(describeChange).at(-1), isComplete]).toEqual([
         expect.stringMatching(/^deleted at least 50 rows of public.t; inserted at least/),

@@ -1,7 +1,9 @@
 /** Checks which transactions a repair without a time proposes. */
 import { expect, it } from 'vitest'
-import type { UndoCandidate, WalSearch } from '../../../../src/contract/undo.ts'
+import { toUndoneRecord, type UndoCandidate, type WalSearch } from '../../../../src/contract/undo.ts'
+import { errors } from '../../../../src/core/errors.ts'
 import type { TableDrop } from '../../../../src/core/points/table-history.ts'
+import { chooseCandidate } from '../../../../src/restore/undo/choose-candidate.ts'
 import { isLossBeyondSearch, markRepairs, proposeCandidates } from '../../../../src/restore/undo/propose-candidates.ts'
 
 const at = (minute: number) => new Date(Date.UTC(2026, 0, 15, 12, minute)).toISOString()
@@ -11,7 +13,7 @@ function buildSearch(changes: Partial<UndoCandidate>[]): WalSearch {
   const candidates = changes
     .map((change, index) => ({
       xid: index + 1,
-      lsn: '0/0',
+      lsn: `0/${index + 1}`,
       time: at(index),
       table: 'public.t',
       deleted: 0,
@@ -33,13 +35,16 @@ const toFamily = (name: string, ancestors: string[] = [], descendants: string[] 
   ancestors,
   descendants,
 })
+const DROPPED_PARTITION = { table: 'public.t1', ddl: 'dropped', isPartition: true } as const
 const repeat = (change: Partial<UndoCandidate>) => Array.from({ length: 6 }, () => change)
 
 it.each<[string, Partial<UndoCandidate>[], number[]]>([
   ['the larger of two deletions first', [{ deleted: 120 }, { deleted: 20 }], [1, 2]],
   ['a recent deletion before an old one', [{ deleted: 300, time: at(-7200) }, { deleted: 100 }], [2, 1]],
   ['the only deletion, even of one row', [{ deleted: 1 }], [1]],
-  ['no batch of a loop', repeat({ deleted: 1000 }), []],
+  ['none of many similar deletions', repeat({ deleted: 1000 }), []],
+  ['an import', [{ inserted: 300 }], [1]],
+  ['a large deletion before small partitions', [{ deleted: 800 }, { ...DROPPED_PARTITION, dumpedRows: 10 }], [1, 2]],
   ['no small change beside a loop', [...repeat({ deleted: 1 }), { deleted: 4 }, { updated: 2 }], []],
   ['no maintenance and no harmless migration', [{ ddl: 'rewritten' }, { ddl: 'altered' }], []],
   ['no routine truncation', repeat({ ddl: 'truncated' }), []],
@@ -64,7 +69,6 @@ it('leaves a much larger loss from before the WAL to the dumps', () => {
 })
 
 const PARENT = toFamily('t', [], ['public.t1', 'public.t2'])
-const DROPPED_PARTITION = { table: 'public.t1', ddl: 'dropped', isPartition: true } as const
 
 it.each<[string, Partial<UndoCandidate>, string, typeof PARENT, boolean]>([
   ['a dropped partition, after its own repair', DROPPED_PARTITION, 'public.t1', PARENT, true],
@@ -88,4 +92,56 @@ it('leaves an undone transaction out of the deletions by the minute', () => {
   const repair = { at: at(1), tables: ['public.t'], undone: { xid: 1 } }
   const search = markRepairs({ ...buildSearch([{ deleted: 28 }]), minutes }, [repair], [toFamily('t')])
   expect(search.minutes).toEqual(minutes.slice(1))
+})
+
+it('does not take a transaction for an earlier one with the same ID', () => {
+  const earlier = buildSearch([{ deleted: 50 }, { inserted: 50 }])
+  const undone = toUndoneRecord(earlier.candidates[1] as UndoCandidate)
+  const later = buildSearch([
+    { deleted: 50, time: at(30) },
+    { deleted: 400, time: at(31) },
+  ])
+  for (const record of [undone, { xid: 1 }]) {
+    const repairs = [{ at: at(2), xid: 2, tables: ['public.t'], undone: record }]
+    const proposed = [earlier, later].map((search) => propose(markRepairs(search, repairs, [toFamily('t')])))
+    expect(proposed).toEqual([[], [2, 1]])
+  }
+})
+
+/** Returns the IDs that fit. `rows` stands in for the replays: it has the returning rows of each ID that matches. */
+async function choose(changes: Partial<UndoCandidate>[], scope: object, rows: Record<number, number>) {
+  const { fitting } = await chooseCandidate(proposeCandidates(buildSearch(changes), scope), scope, async ({ xid }) => ({
+    isFitting: xid in rows,
+    returningRows: rows[xid] ?? 0,
+  }))
+  return fitting.map(({ xid }) => xid)
+}
+
+it.each<[string, Partial<UndoCandidate>[], object, Record<number, number>, number[]]>([
+  ['the one of many similar deletions that matches', repeat({ deleted: 1 }), { where: 'id = 50' }, { 2: 1 }, [2]],
+  [
+    'a dropped column, and not a later edit',
+    [{ ddl: 'column-dropped' }, { updated: 1 }],
+    { revert: ['a'] },
+    { 1: 0, 2: 0 },
+    [1],
+  ],
+  ['both of two similar updates', [{ updated: 500 }, { updated: 500 }], {}, { 1: 0, 2: 0 }, [2, 1]],
+  ['the update that changed the column', [{ updated: 500 }, { updated: 500 }], { revert: ['a'] }, { 1: 0 }, [1]],
+  ['the later loss of the same rows', [{ deleted: 100 }, { deleted: 30 }], {}, { 1: 30, 2: 30 }, [2]],
+  ['both of two losses of different rows', [{ deleted: 100 }, { deleted: 30 }], { where: 'a' }, { 1: 9, 2: 2 }, [1, 2]],
+  ['a large loss without a small one', [{ deleted: 800 }, { deleted: 20 }], {}, { 1: 800, 2: 20 }, [1]],
+])('finds %s', async (_, changes, scope, rows, expected) => {
+  expect(await choose(changes, scope, rows)).toEqual(expected)
+})
+
+it('refuses a column only if no candidate had it', async () => {
+  const { candidates } = buildSearch([{ updated: 9 }, { updated: 9 }])
+  const tryWith = (known: number) =>
+    chooseCandidate(candidates, { revert: ['a'] }, async ({ xid }) => {
+      if (xid !== known) throw errors.inputInvalid('no such column', { object: 'a' })
+      return { isFitting: true, returningRows: 0 }
+    })
+  expect((await tryWith(1)).fitting).toMatchObject([{ xid: 1 }])
+  await expect(tryWith(0)).rejects.toThrow('no such column')
 })
