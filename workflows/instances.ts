@@ -23,7 +23,7 @@ export const discardInstance = defineWorkflow('discardInstance', {
 })
 
 /**
- * Stops a restored instance from expiring.
+ * Stops a restored instance from expiring, and starts the server of a preview.
  *
  * @throws NOT_FOUND if no host has the instance.
  */
@@ -33,8 +33,8 @@ export const keepInstance = defineWorkflow('keepInstance', {
     const { source, instance, requestedBy, reason } = input
     const host = await findInstanceHost(input)
     const keptBecause = `${requestedBy} asked for it${reason === undefined ? '' : `: ${reason}`}`
-    await dataWorker(host, 'restore').keepInstance({ source, instance, keptBecause }, instance)
-    return { source, instance, host }
+    const server = await dataWorker(host, 'restore').keepInstance({ source, instance, keptBecause }, instance)
+    return { source, instance, host, ...server }
   },
 })
 

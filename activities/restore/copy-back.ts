@@ -18,10 +18,10 @@ import { formatCopyBackCommand, formatRevertOptions } from '../../src/core/shell
 import { errors } from '../../src/core/errors.ts'
 import { recordRepair } from '../../src/restore/record-repair.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
-import { type AttemptContext, withContext, withProgress } from '../runtime/heartbeat-context.ts'
+import { type AttemptContext, withProgress } from '../runtime/heartbeat-context.ts'
 import { describeCopyBackPreview } from './describe-preview.ts'
 import { instanceDir } from './instance-dirs.ts'
-import { requireNotStopped } from './instances.ts'
+import { withRunningInstance } from './instance-server.ts'
 import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { parseQualifiedName, unquoteKeywords } from '../../src/core/sql-lexer.ts'
 import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
@@ -59,21 +59,25 @@ const getTableSuffix = (instance: string): string => instance.replace(/^(?:pitr|
 
 /** Creates the activity that copies tables from a restored database into the live database. */
 export function createCopyBackActivities(services: Services) {
+  const withInstance = <T>({ source, instance }: CopyBackInput, use: (context: AttemptContext) => Promise<T>) =>
+    withProgress((context) => withRunningInstance(instanceDir(services, source, instance), context, () => use(context)))
   return {
     /** Compares the restored tables with the live tables, and describes what a copy-back would change now. */
-    previewCopyBack: withContext(async (input: CopyBackInput, context): Promise<Preview> => {
-      const { source, dependents } = input
-      const scope = await openInstance(services, input, context)
-      const preview = await previewTables({ ...scope, source, dependents }, input.tables)
-      const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(scope, name)
-      const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
-      if (missing !== undefined) throw notRestoredError(missing)
-      return describeCopyBackPreview(input, preview, scope)
-    }),
+    previewCopyBack: (input: CopyBackInput) =>
+      withInstance(input, async (context): Promise<Preview> => {
+        const { source, dependents } = input
+        const scope = await openInstance(services, input, context)
+        context.onProgress({ phase: 'compare the rows' })
+        const preview = await previewTables({ ...scope, source, dependents }, input.tables)
+        const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(scope, name)
+        const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
+        if (missing !== undefined) throw notRestoredError(missing)
+        return describeCopyBackPreview(input, preview, scope)
+      }),
 
     async copyBack(input: CopyBackInput): Promise<CopyBackResult> {
       const { source, instance, tables, into, dependents, triggers } = input
-      return withProgress(async (context) => {
+      return withInstance(input, async (context) => {
         const scope = await openInstance(services, input, context)
         context.onProgress({ phase: 'copy back' })
         const receipt = join(instanceDir(services, source, instance), `copy-back-${context.runId}.json`)
@@ -137,11 +141,10 @@ async function openInstance(services: Services, input: CopyBackInput, context: A
   const { source, instance, credentials } = input
   const dir = instanceDir(services, source, instance)
   const config = getSourceConfig(services.config, source)
-  await requireNotStopped(dir)
   if (!(await pathExists(dir)))
     throw errors.notFound(`Cannot copy back from ${instance}: it does not exist, or was removed`, {
       object: instance,
-      next: `another copy-back may have completed the repair. To see what is still missing: ${formatRestoreCommand({ source, recoveryPoint: 'latest', tables: input.tables })}`,
+      next: `another copy-back may have completed the repair, or a newer preview has replaced it. To see what is still missing: ${formatRestoreCommand({ source, recoveryPoint: 'latest', tables: input.tables })}`,
     })
   const metadata = JSON.parse(await readFile(join(dir, METADATA_FILE), 'utf8').catch(() => '{}')) as InstanceMetadata
   if (metadata.source !== source)

@@ -2,17 +2,20 @@
  * Stores a record in the directory of each restored instance. The directory is the only state, so an instance is listed
  * and expires even after Temporal's state was lost, and without any request to a repository.
  */
+import { hash } from 'node:crypto'
 import { constants } from 'node:fs'
 import { type FileHandle, open, readdir } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import type { FailoverGroupConfig } from '../../src/config/schema.ts'
 import { DEFAULT_INSTANCE_EXPIRY } from '../../src/driver-kit/source-config.ts'
 import type { ListedInstance } from '../../src/contract/instances.ts'
+import type { RestoreReport } from '../../src/contract/results.ts'
 import { parseDurationMs } from '../../src/core/format.ts'
 import { formatConnectCommand } from '../../src/core/shell.ts'
 import type { RestoredInstance } from '../../src/driver-kit/job.ts'
-import { INSTANCE_RECORD_FILE } from '../../src/driver-kit/scratch-dir.ts'
+import { INSTANCE_RECORD_FILE, syncFileSystem } from '../../src/driver-kit/scratch-dir.ts'
 import { checkUnchanged } from '../../src/postgres/instance/instance-use.ts'
+import { stopInstance } from '../../src/postgres/instance/isolated-instance.ts'
 import { processesIn } from '../../src/util/process/find-processes.ts'
 import { writeDurably } from '../../src/util/filesystem/durable-files.ts'
 import { ifMissing } from '../../src/util/filesystem/missing-files.ts'
@@ -30,6 +33,12 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
   serverNames: string[]
   /** For PostgreSQL: a superuser's connection string, and the last result of `checkUnchanged`. */
   postgres?: { connection: string; nextTransaction?: string }
+  /** Set if the server was shut down cleanly after the restore, and can be started again. */
+  restartOptions?: RestoredInstance['restartOptions']
+  /** True if the server runs only while a copy-back needs it. */
+  isOnDemand?: boolean
+  /** For a preview: a hash that is equal for the previews of one repair, and the time (ISO 8601) when it began. */
+  preview?: { repairKey: string; startedAt: string }
   /** The ID of the run that is restoring the instance. Absent once the restore has finished. */
   unfinishedRunId?: string
   /** The ID of the source's repository. It distinguishes the instances of different installations on this machine. */
@@ -45,18 +54,27 @@ export interface InstanceRecord extends Omit<ListedInstance, 'state'> {
 
 type InstanceOrigin = Pick<
   InstanceRecord,
-  'source' | 'host' | 'recoveryPoint' | 'recoveredTo' | 'owner' | 'destination'
+  'source' | 'host' | 'recoveryPoint' | 'recoveredTo' | 'owner' | 'destination' | 'tables'
 >
 
+/** Describes a restore that has ended in the preview of a repair. */
+export interface PreviewOrigin {
+  /** The JSON values that distinguish the repair from others of the same source, owner and tables. */
+  repair: unknown[]
+  /** True if the user has asked for an instance to query. */
+  needsServer: boolean
+}
+
 /**
- * Records a newly restored instance, and returns the time at which it expires, if any. By default, an instance expires
+ * Records a newly restored instance, and stops the server of a preview that needs none. By default, an instance expires
  * only if Holdfast can detect changes to it: it is a PostgreSQL server, or consists only of files.
  */
 export async function recordInstance(
   services: Services,
   target: RestoredInstance,
   origin: InstanceOrigin,
-): Promise<string | undefined> {
+  preview?: PreviewOrigin,
+): Promise<Pick<RestoreReport, 'expiresAt' | 'isServerStopped'>> {
   const { dir } = target
   const connect = formatConnectCommand(target)
   const config = getSourceConfig(services.config, origin.source)
@@ -68,7 +86,17 @@ export async function recordInstance(
   const expiry = config.instanceExpiry ?? (isObservable ? DEFAULT_INSTANCE_EXPIRY : 'never')
   const reason = config.instanceExpiry ? 'instanceExpiry is never' : 'Holdfast cannot detect changes to it'
   const lifetime = expiry === 'never' ? { keptBecause: reason } : { expiresAt: addToNow(expiry) }
+
+  // The server has run without fsync, so its files must be flushed before the record promises that it can start again.
+  const restartOptions = preview && !preview.needsServer ? target.restartOptions : undefined
+  if (restartOptions) {
+    await stopInstance({ dataDir: join(dir, 'data') })
+    await syncFileSystem(dir)
+  }
+
   const createdAt = new Date().toISOString()
+  const startedAt = (await readInstanceRecord(dir))?.createdAt ?? createdAt
+  const repair = [origin.source, origin.owner, origin.tables?.toSorted(), preview?.repair]
   await writeInstanceRecord({
     ...origin,
     ...lifetime,
@@ -78,10 +106,13 @@ export async function recordInstance(
     createdAt,
     serverNames,
     postgres,
+    restartOptions,
+    isOnDemand: restartOptions && true,
+    preview: preview && { repairKey: hash('sha256', JSON.stringify(repair)), startedAt },
     repositoryId: getRepositoryId(services, origin.source),
     isRetired: Boolean(services.retiredSource) || undefined,
   })
-  return lifetime.expiresAt
+  return { expiresAt: lifetime.expiresAt, isServerStopped: restartOptions && true }
 }
 
 /**

@@ -1,22 +1,10 @@
 /** Lists, keeps and expires the restored instances on a worker's machine. */
-import { readFile } from 'node:fs/promises'
-import { join } from 'node:path'
 import type { ListedInstance } from '../../src/contract/instances.ts'
 import { SEARCH_ATTRIBUTES } from '../../src/contract/search-attributes.ts'
 import { errors, messageOf } from '../../src/core/errors.ts'
-import { INSTANCE_RECORD_FILE, shortPath } from '../../src/driver-kit/scratch-dir.ts'
 import { loadDriver } from '../../src/drivers/registry.ts'
 import { openSource } from '../../src/drivers/source.ts'
 import { logger } from '../../src/util/logging/logger.ts'
-import {
-  checkUnchanged,
-  hasClients,
-  listCommitDirs,
-  wasStartedManually,
-} from '../../src/postgres/instance/instance-use.ts'
-import { isFolderOpen, processesIn } from '../../src/util/process/find-processes.ts'
-import { run } from '../../src/util/process/run.ts'
-import { withFolderLock } from '../../src/util/process/state-lock.ts'
 import { resolveSecret } from '../../src/util/settings/secrets.ts'
 import { buildRetiredSettings } from '../../src/config/discovery/retired-sources.ts'
 import { describeRun } from '../../src/temporal/runs/describe.ts'
@@ -24,22 +12,12 @@ import { hasOtherDataWorker } from '../../src/temporal/task-queues.ts'
 import { getActivityHost } from '../runtime/heartbeat-context.ts'
 import type { Services } from '../runtime/services.ts'
 import { instanceDir } from './instance-dirs.ts'
-import {
-  type InstanceRecord,
-  listInstanceRecords,
-  readInstanceRecord,
-  writeInstanceRecord,
-} from './instance-records.ts'
+import { type InstanceRecord, listInstanceRecords, writeInstanceRecord } from './instance-records.ts'
+import { startIfWaiting, stopIfUnused } from './instance-server.ts'
+import { inspectState, isIdle, keepIfChanged, withLockedRecord } from './instance-state.ts'
 import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 
 const log = logger('instances')
-
-/**
- * Runs `use` with the current record in `dir`. Serializes the removal of an instance with the requests to keep or use
- * it, across workers.
- */
-const withLockedRecord = (dir: string, use: (record: InstanceRecord | undefined) => Promise<void>): Promise<void> =>
-  withFolderLock(dir, async () => use(await readInstanceRecord(dir)))
 
 /** Creates the activities that list and keep restored instances. */
 export function createInstanceActivities(services: Services) {
@@ -50,14 +28,15 @@ export function createInstanceActivities(services: Services) {
         ({ unfinishedRunId }) => !unfinishedRunId,
       )
       return Array.fromAsync(finished, async (record) => {
-        const { dir, serverNames, postgres, repositoryId, isRetired, ...listed } = record
+        const { dir, serverNames, postgres, repositoryId, isRetired, restartOptions, isOnDemand, preview, ...listed } =
+          record
         return { ...listed, state: await inspectState(record) }
       })
     },
 
     hasOtherDataWorker: ({ host }: { host: string }) => hasOtherDataWorker(services.client, host),
 
-    /** Stops an instance from expiring. */
+    /** Stops an instance from expiring. If it has no server, starts one, and returns the command that connects to it. */
     keepInstance: ({ source, instance, keptBecause }: { source: string; instance: string; keptBecause: string }) =>
       withLockedRecord(instanceDir(services, source, instance), async (record) => {
         if (record?.source !== source || record.unfinishedRunId)
@@ -65,17 +44,14 @@ export function createInstanceActivities(services: Services) {
             object: instance,
             next: 'holdfast instance list',
           })
-        await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
+        await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause, isOnDemand: undefined })
+        const hasServer = record.restartOptions && (await startIfWaiting(record))
+        return hasServer ? { connect: record.connect } : undefined
       }),
 
     /** Removes an instance before it expires, unless it was kept or changed, or is in use. Returns true if it is gone. */
     async removeUnusedInstance({ source, instance }: { source: string; instance: string }): Promise<boolean> {
-      const dir = instanceDir(services, source, instance)
-      await withLockedRecord(dir, async (record) => {
-        if (record?.expiresAt === undefined || !(await isIdle(record)) || (await keepIfChanged(record))) return
-        await (await services.repositoryDriver(source, record.host)).destroy({ dir })
-      })
-      if (await pathExists(dir)) return false
+      if (!(await removeIfUnused(services, instanceDir(services, source, instance)))) return false
       await cancelWaitingCopyBacks(services, { source, instance })
       return true
     },
@@ -84,6 +60,15 @@ export function createInstanceActivities(services: Services) {
 
 /** The activities that list and keep restored instances. */
 export type InstanceActivities = ReturnType<typeof createInstanceActivities>
+
+/** Removes the instance in `dir`, unless it was kept or changed, or is in use. Returns true if it is gone. */
+export async function removeIfUnused(services: Services, dir: string): Promise<boolean> {
+  await withLockedRecord(dir, async (record) => {
+    if (record?.expiresAt === undefined || !(await isIdle(record)) || (await keepIfChanged(record))) return
+    await (await services.repositoryDriver(record.source, record.host)).destroy({ dir })
+  })
+  return !(await pathExists(dir))
+}
 
 const CANCEL_TIMEOUT_MS = 10_000
 
@@ -109,37 +94,6 @@ export async function cancelWaitingCopyBacks(
   } catch (error) {
     log.warn({ source, instance, error: messageOf(error) }, 'cannot cancel the copy-backs of a removed instance')
   }
-}
-
-/** Throws NOT_READY if the server of the instance in `dir` is gone. Waits for a removal that has already begun. */
-export function requireNotStopped(dir: string): Promise<void> {
-  return withLockedRecord(dir, async (record) => {
-    if (!record || (await inspectState(record)) !== 'stopped') return
-    throw errors.notReady(`The server of ${record.instance} has stopped, for example in a reboot`, {
-      object: record.instance,
-      next: `restore again, because an instance is not crash-safe. To remove this one: holdfast instance discard ${record.source} ${record.instance}`,
-      retryable: false,
-    })
-  })
-}
-
-async function inspectState({ dir, serverNames, postgres }: InstanceRecord): Promise<ListedInstance['state']> {
-  if (serverNames.length === 0) return 'stored'
-  try {
-    if (!(await processesIn(dir)).some(({ name }) => serverNames.includes(name))) return 'stopped'
-    const isInUse = postgres
-      ? hasClients(postgres.connection).catch(() => hasSocketClients(dir))
-      : hasSocketClients(dir)
-    return (await isInUse) ? 'in use' : 'running'
-  } catch {
-    return 'unknown'
-  }
-}
-
-/** Returns true if a Unix socket in `dir` has a connection. In /proc/net/unix, the state 03 means connected. */
-async function hasSocketClients(dir: string): Promise<boolean> {
-  const connectedPaths = (await readFile('/proc/net/unix', 'utf8')).matchAll(/^(?:\S+ ){5}03 +\d+ (.+)$/gm)
-  return [...connectedPaths].some(([, path]) => path?.startsWith(`${shortPath(dir)}/`))
 }
 
 const EXPIRY_INTERVAL_MS = 60_000
@@ -182,18 +136,21 @@ export function startCleanupTimer(intervalMs: number, cleanUp: () => Promise<voi
 }
 
 /**
- * Removes the instances that have expired at `now` (epoch milliseconds) and are not in use. A failed removal is logged.
+ * Removes the instances that have expired at `now` (epoch milliseconds) and are not in use. Also stops the servers that
+ * a killed worker has started for a copy-back. A failure is logged.
  */
 export async function expireInstances(
   services: Services,
   hosts: readonly (string | undefined)[],
   now = Date.now(),
 ): Promise<void> {
-  for (const { dir, source, instance, expiresAt } of await listInstanceRecords(services, hosts))
+  for (const { dir, source, instance, expiresAt, isOnDemand } of await listInstanceRecords(services, hosts)) {
+    if (isOnDemand) await stopIfUnused(dir)
     if (expiresAt !== undefined)
       await withLockedRecord(dir, (record) => expireInstance(services, record, now)).catch((error: unknown) =>
         log.warn({ source, instance, error: messageOf(error) }, 'cannot check or remove a restored instance'),
       )
+  }
 }
 
 async function expireInstance(services: Services, record: InstanceRecord | undefined, now: number): Promise<void> {
@@ -218,50 +175,6 @@ async function expireInstance(services: Services, record: InstanceRecord | undef
 async function openRetiredDriver(services: Services, source: string) {
   const config = buildRetiredSettings(services.config)
   return openSource(await loadDriver(config), { source, config, connection: config.connection, secret: resolveSecret })
-}
-
-/**
- * Returns true if the instance's server has no client. Without a running server, no process may have the instance's
- * files open.
- */
-async function isIdle(record: InstanceRecord): Promise<boolean> {
-  const state = await inspectState(record)
-  return state === 'stored' || state === 'stopped' ? !(await isFolderOpen(record.dir)) : state === 'running'
-}
-
-/** Stops the instance from expiring if it may hold data that no backup has. Returns true in that case. */
-async function keepIfChanged(record: InstanceRecord): Promise<boolean> {
-  const keptBecause = await findOwnData(record)
-  if (!keptBecause) return false
-  const { source, instance } = record
-  await writeInstanceRecord({ ...record, expiresAt: undefined, keptBecause })
-  log.warn({ source, instance }, `the restored instance no longer expires, because ${keptBecause}`)
-  return true
-}
-
-async function findOwnData(record: InstanceRecord): Promise<string | undefined> {
-  const { dir, serverNames, postgres } = record
-  if (!postgres)
-    return serverNames.length === 0 && (await hasNewerFile(dir, [dir]))
-      ? 'its files were changed after the restore'
-      : undefined
-  if (await wasStartedManually(dir)) return 'it was started outside Holdfast'
-  if ((await inspectState(record)) === 'stopped') {
-    const folders = await listCommitDirs(dir, postgres.nextTransaction)
-    return (await hasNewerFile(dir, folders)) ? 'it may have been changed before its server stopped' : undefined
-  }
-  const nextTransaction = await checkUnchanged(postgres.connection, postgres.nextTransaction)
-  if (nextTransaction === undefined) return 'it was changed after the restore'
-  // Always written, because the time of the file is the time of the last check.
-  await writeInstanceRecord({ ...record, postgres: { ...postgres, nextTransaction } })
-}
-
-/** Returns true if a file below one of `folders` has changed since the record in `dir` was written. */
-async function hasNewerFile(dir: string, folders: readonly string[]): Promise<boolean> {
-  if (folders.length === 0) return false
-  const isNewer = ['-type', 'f', '!', '-name', INSTANCE_RECORD_FILE, '-cnewer', join(dir, INSTANCE_RECORD_FILE)]
-  const { stdout } = await run({ program: 'find', args: ['-H', ...folders, ...isNewer, '-print', '-quit'] })
-  return stdout.length > 0
 }
 
 /**

@@ -6,6 +6,7 @@ import { hostname } from 'node:os'
 import { resolveRestorePath } from '../../src/config/allowed-paths.ts'
 import type { PitrTarget } from '../../src/contract/inputs.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
+import { hasPreview } from '../../src/contract/table-preview.ts'
 import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
@@ -43,7 +44,8 @@ export interface NewInstanceInput extends RecoveryPointRef, RowRequest {
 }
 
 /**
- * Restores a recovery point to a new instance. The instance keeps running until it expires or is discarded.
+ * Restores a recovery point to a new instance. Its server keeps running until it expires or is discarded, unless the
+ * restore ends in a preview and `allRows` is not set.
  *
  * @throws TARGET_NOT_REACHED if the instance does not report where a requested replay has stopped.
  */
@@ -96,6 +98,7 @@ export async function restoreToNewInstance(
       : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
     const recoveryPoint = states ? `the state before transaction ${states.candidate.xid}` : id
     const origin = { source, recoveryPoint, dataTime }
+    if (compared) context.onProgress({ phase: 'compare the rows' })
     const preview = await prepareCopyBack(services, {
       ...origin,
       instance,
@@ -114,17 +117,18 @@ export async function restoreToNewInstance(
     const destination = target.kind === 'new-instance' && into !== undefined ? connection : undefined
     const recoveredTo =
       stoppedAt?.sequence === undefined ? (stoppedAt?.time ?? stoppedAt?.lsn) : `event ${stoppedAt.sequence}`
-    const expiresAt = await recordInstance(services, target, {
-      source,
-      host,
-      recoveryPoint,
-      owner,
-      destination,
-      recoveredTo,
-    })
+    const named = compared?.length ? preview.tables.flatMap(({ name, lostWith }) => (lostWith ? [] : name)) : undefined
+    const listed = { source, host, recoveryPoint, owner, destination, recoveredTo, tables: named }
+    const state = states ? recoveryPoint : (dataTime ?? [id, options.sequence])
+    const repair = [state, where, preview.revert?.toSorted(), input.relatedTables !== false]
+    const isPreview = !replay && preview.tables.some(hasPreview)
+    const needsServer = input.allRows === true
+    if (isPreview && !needsServer) context.onProgress({ phase: 'stop the temporary server' })
+    const recorded = await recordInstance(services, target, listed, isPreview ? { repair, needsServer } : undefined)
     return {
       ...preview,
-      ...{ source, id, instance, host, expiresAt, destination, connection, connect, database, bytes, stoppedAt },
+      ...recorded,
+      ...{ source, id, instance, host, destination, connection, connect, database, bytes, stoppedAt },
       notes: notes.length > 0 ? notes : undefined,
       target: 'new-instance',
       dataTime,

@@ -19,6 +19,7 @@ import {
 import { findWalStream, readStreamHealth } from '../../src/temporal/wal-streams.ts'
 import { withRepositoryTimeout } from '../../src/config/select-readable-replica.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
+import { withFolderLock } from '../../src/util/process/state-lock.ts'
 import { cancelWaitingCopyBacks } from './instances.ts'
 
 interface InstanceRef {
@@ -95,7 +96,7 @@ export function createPitrActivities(services: Services) {
     /** Stops and removes a restored instance, including any directories left by earlier activity attempts. */
     discardInstance: withContext(async (instance: InstanceRef, { host }) => {
       const driver = await services.repositoryDriver(instance.source, host)
-      for (const dir of await listDirs(instance)) await driver.destroy({ dir })
+      for (const dir of await listDirs(instance)) await withFolderLock(dir, () => driver.destroy({ dir }))
       await cancelWaitingCopyBacks(services, instance)
     }),
   }

@@ -29,6 +29,7 @@ import {
   requireSameDriver,
 } from '../runtime/services.ts'
 import { recordTimeline } from './record-timeline.ts'
+import { replaceEarlierPreviews } from './replace-previews.ts'
 import { createSearchActivities } from './table-rows.ts'
 import { createUndoActivities } from './undo.ts'
 import { createWalDumpActivities } from './dump-from-wal.ts'
@@ -126,7 +127,8 @@ export function createRestoreActivities(services: Services) {
         const request = { ...(await openPoint(services, context, step)), dir: instanceDir(services, source, instance) }
         const { manifest, options } = request
         try {
-          if (!isLiveDestination(destination)) return await restoreToNewInstance(services, step, request)
+          if (!isLiveDestination(destination))
+            return await replaceEarlierPreviews(services, await restoreToNewInstance(services, step, request))
           const staged = await (await requireInPlaceSupport(services, step)).stage(request)
           await context.requireCurrent()
           const server = destination.kind === 'server' ? destination.server.name : undefined

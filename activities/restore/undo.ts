@@ -33,6 +33,7 @@ import { readCurrentHistory } from './dump-from-wal.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
 import { listInstanceRecords, recordUnfinishedInstance } from './instance-records.ts'
 import { restoreToNewInstance } from './new-instance.ts'
+import { replaceEarlierPreviews } from './replace-previews.ts'
 
 /** A table restore without a recovery point. Its temporary directories are named `instance` and one more letter. */
 interface UndoRequest
@@ -84,6 +85,7 @@ export function createUndoActivities(services: Services) {
         const warnings = toWarnings('wal-missing', isBehind && undo === undefined ? warning : undefined)
         const outcome = await tryCandidates(services, context, request, found)
         warnings.push(...(outcome.warnings ?? []))
+        if (outcome.report) outcome.report = await replaceEarlierPreviews(services, outcome.report)
         return { ...outcome, warnings: [...warnIfOtherCluster(history, found.window, moment.time), ...warnings] }
       })
     }),

@@ -128,7 +128,7 @@ async function recoverFromKit({ namespace, s3, say }: Bed, writer: Writer): Prom
 
 async function restoreTable({ namespace: { sql, holdfast, exec }, say }: Bed): Promise<void> {
   await sql('drop table invoices')
-  const output = await holdfast('restore', 'shop', '--table', 'public.invoices')
+  const output = await holdfast('restore', 'shop', '--table', 'public.invoices', '--all-rows')
   const [, pod = ''] = /kubectl exec .* (\S+) -- /.exec(output) ?? assert.fail(output)
   const [psql] = /psql .*/.exec(output) ?? assert.fail(output)
   const query = (statement: string) => exec(pod, 'sh', '-c', `${psql} -Atc "$0"`, statement)

@@ -8,16 +8,19 @@ const listedInstanceSchema = z.object({
   host: z.string().optional().describe('the host of the source, or else the name of the data worker'),
   recoveryPoint: z.string().describe('the restored recovery point, or the base backup of a point-in-time recovery'),
   recoveredTo: z.string().optional().describe('the time or position at which a point-in-time recovery stopped'),
+  tables: z.array(z.string()).optional().describe('the requested tables; absent if everything was restored'),
   owner: z.string().optional().describe('who started the restore'),
   createdAt: isoTime,
-  connect: z.string().describe('a shell command that opens the instance on its host'),
+  connect: z
+    .string()
+    .describe('a shell command that opens the instance on its host, unless its state is waiting or stopped'),
   destination: z.string().optional().describe('the folder that the user chose; Holdfast never deletes it'),
   expiresAt: isoTime.optional().describe('absent if the instance is kept until it is discarded'),
   keptBecause: z.string().optional(),
   state: z
-    .enum(['running', 'in use', 'stopped', 'stored', 'unknown'])
+    .enum(['running', 'in use', 'waiting', 'stopped', 'stored', 'unknown'])
     .describe(
-      'observed now. in use: a client is connected. stopped: its server is gone, as after a reboot. stored: it has no server of its own',
+      'observed now. in use: a client is connected. waiting: a preview whose server starts for a copy-back, or if it is kept. stopped: its server is gone, as after a reboot. stored: it has no server of its own',
     ),
 })
 /** A restored instance with its current state. */

@@ -34,7 +34,7 @@ export function listNextWorkflows<T extends WorkflowType>(type: T, result: Workf
 }
 
 function listAfterRestore(report: RestoreReport | RecoveryReport): Candidates {
-  const { source, instance, host, revert, dependents, undo, expiresAt, destination } = report
+  const { source, instance, host, revert, dependents, undo, expiresAt, destination, isServerStopped } = report
   const tables = listTablesToCopyBack(report.tables)
   const reverts = (undo?.changed ?? []).map(
     ({ table, columns }): NextWorkflow => ({
@@ -51,9 +51,11 @@ function listAfterRestore(report: RestoreReport | RecoveryReport): Candidates {
       input: { source, instance, host, tables, ...(dependents ? { dependents: 'with' } : { revert }) },
     },
     ...reverts,
-    expiresAt !== undefined &&
+    (expiresAt !== undefined || isServerStopped) &&
       !destination && {
-        description: `Keep the restored instance after ${expiresAt}`,
+        description: isServerStopped
+          ? 'Start and keep the restored instance'
+          : `Keep the restored instance after ${expiresAt}`,
         workflowType: 'keepInstance',
         input: { source, instance, host },
       },

@@ -138,6 +138,8 @@ interface InstanceReport extends LostDependents {
    * `connection`.
    */
   connect?: string
+  /** True if the instance of a preview has no server, so that no client can connect until `keepInstance` starts one. */
+  isServerStopped?: boolean
   /** The time up to which the restored data has the writes of the source (ISO 8601). Absent if it is unknown. */
   dataTime?: string
   /** The SQL names of the columns that a copy-back would revert. */
@@ -523,7 +525,7 @@ export interface WorkflowResults {
   rebuildProjection: ProjectionResult & RunCompletion
   migrate: MigrationResult & RunCompletion
   discardInstance: DiscardResult
-  keepInstance: { source: string; instance: string; host?: string } & RunCompletion
+  keepInstance: { source: string; instance: string; host?: string; connect?: string } & RunCompletion
   dropKeptDatabase: { source: string; database: string } & RunCompletion
   updateWarmStandby: WarmStandbyUpdate & Pick<RunCompletion, 'outcome'>
   promoteWarmStandby: WarmStandbyPromotion & RestoreCompletion

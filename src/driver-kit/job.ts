@@ -287,6 +287,8 @@ export interface RestoredInstance {
   hasExternalData?: boolean
   /** For the verification that follows at once: the tables that were found equal to the backup during the restore. */
   matchedTables?: string[]
+  /** For a PostgreSQL server that can be stopped: its programs and command-line settings, for the next start. */
+  restartOptions?: { binDir: string; settings: Record<string, string> }
 }
 
 /** The result of a restore to a new instance. */

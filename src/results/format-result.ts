@@ -57,7 +57,10 @@ const RESULT_DETAILS: { [T in WorkflowType]?: (result: WorkflowResults[T]) => Li
     ),
   deleteRecoveryPoint: () => [],
   discardInstance: () => [],
-  keepInstance: (result) => [formatDiscardHint(result)],
+  keepInstance: (result) => [
+    result.connect && `connect${formatHostSuffix(result.host)}: ${result.connect}`,
+    formatDiscardHint(result),
+  ],
   dropKeptDatabase: () => [],
   failover: (report) => formatFailoverDetails(report),
   failback: (report) => formatFailbackDetails(report),
@@ -163,7 +166,9 @@ function formatRestoreReport(report: RestoreReport | RecoveryReport): Lines {
   const heading = [
     describeRestore(report),
     ...formatWarnings(warnings),
-    connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
+    report.isServerStopped
+      ? formatStartHint(report)
+      : connection && `connect${formatHostSuffix(host)}: ${formatConnectCommand({ connect, connection })}`,
     report.partialTables &&
       `the instance has only a part of ${formatShortList(report.partialTables)}; to query all rows, add --all-rows`,
   ]
@@ -257,6 +262,10 @@ const formatClosingBackup = ({ closingBackup }: { closingBackup?: string }): str
 /** Returns the hint for removing a restored instance. */
 export const formatDiscardHint = ({ source, instance }: { source: string; instance: string }): string =>
   `to remove the restored instance: holdfast instance discard ${source} ${instance}`
+
+/** Says how to get a server for the instance of a preview. */
+export const formatStartHint = ({ source, instance }: { source: string; instance: string }): string =>
+  `to query the restored instance, start and keep it: holdfast instance keep ${source} ${instance}`
 
 const formatKeepHint = ({
   source,

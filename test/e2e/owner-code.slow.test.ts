@@ -7,7 +7,7 @@ import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
-import { queryColumn, queryRows, queryValue } from '../../src/postgres/connection/client.ts'
+import { parseConnection, queryColumn, queryRows, queryValue } from '../../src/postgres/connection/client.ts'
 import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
 import { confirmRepair, previewRepair } from '../support/undo.ts'
 
@@ -50,8 +50,8 @@ const copyBack = ({ instance }: RestoreReport, table: string) =>
 
 /** Returns the roles that have run the marker in an instance. */
 async function listMarkedRoles({ connection = '' }: RestoreReport): Promise<string[]> {
-  const dataDir = await queryValue(connection, 'show data_directory')
-  const log = await readFile(join(dirname(dataDir), 'data.log'), 'utf8')
+  const socketDir = parseConnection(connection)['host'] ?? ''
+  const log = await readFile(join(dirname(socketDir), 'data.log'), 'utf8')
   return [...new Set(log.match(/(?<=LOG: {2}marker: ).*/g))]
 }
 

@@ -5,13 +5,14 @@
 import { existsSync } from 'node:fs'
 import { chown, mkdir, readFile, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
-import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
+import { afterAll, afterEach, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import {
   listInstanceRecords,
   recordUnfinishedInstance,
   writeInstanceRecord,
   type InstanceRecord,
 } from '../../activities/restore/instance-records.ts'
+import { startIfWaiting, withRunningInstance } from '../../activities/restore/instance-server.ts'
 import { expireInstances } from '../../activities/restore/instances.ts'
 import type { AttemptContext } from '../../activities/runtime/heartbeat-context.ts'
 import { openRecoveryPoint } from '../../activities/runtime/services.ts'
@@ -90,7 +91,7 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
 
   it('has the tables that lost rows by cascade, and a copy-back without them ends as degraded', async () => {
     await cluster.query('delete from invoices where id <= 100', 'shop')
-    const { stdout } = await cli('restore', 'shop', '--table', 'invoices', '--by', 'ana')
+    const { stdout } = await cli('restore', 'shop', '--table', 'invoices', '--all-rows', '--by', 'ana')
     expect(stdout).toMatch(/^public.lines \(with public.invoices\) +600 +300 +300 +unknown /m)
     const [, instance = ''] = /copy-back shop (\S+) --table public.invoices --table public.lines\n/.exec(stdout) ?? []
     record = await findRecord(instance)
@@ -108,7 +109,7 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
   it('is listed with its owner, its command and its expiry', async () => {
     const { stdout } = await cli('instance', 'list')
     expect(stdout).toMatch(
-      /^shop restore-\w+ on data-\w+@\S+: running, expires in (23 h|1 day)\n {2}restored from \S+ by ana\n {2}psql "host=/,
+      /^shop restore-\w+ on data-\w+@\S+: running, expires in (23 h|1 day)\n {2}restored from \S+ by ana\n {2}tables: public.invoices\n {2}psql "host=/,
     )
   })
 
@@ -159,6 +160,96 @@ describe('an instance of restored tables', { timeout: 300_000 }, () => {
     const worker = await startWorkerProcess(dirname(stack.configFile), stack.configFile, { roles: 'data', env: {} })
     onTestFinished(() => worker.stop())
     await waitFor('the removal', () => !existsSync(record.dir))
+  })
+})
+
+describe('a preview', { timeout: 300_000 }, () => {
+  const preview = (more: object = {}) => restore('shop', { tables: ['invoices'], relatedTables: false, ...more })
+  const copyBack = ({ instance }: InstanceRecord, into: string) =>
+    cli('instance', 'copy-back', 'shop', instance, '--table', 'invoices', '--into', into, '--yes')
+  const discardAll = async () => {
+    for (const { source, instance } of await listRecords()) await stack.run('discardInstance', { source, instance })
+  }
+  beforeAll(() => cluster.query('delete from invoices where id <= 10', 'shop'))
+  afterEach(discardAll, 120_000)
+
+  it('has no server, except during a copy-back and after it was kept', async () => {
+    const { stdout } = await cli('restore', 'shop', '--table', 'invoices')
+    const [hint = '', instance = ''] = /holdfast instance keep shop (\S+)/.exec(stdout) ?? []
+    const record = await findRecord(instance)
+    const listing = (await cli('instance', 'list')).stdout
+    expect(listing).toMatch(new RegExp(`: waiting, expires in .*\n.*\n {2}tables: public.invoices\n.*${hint}`))
+    expect(stdout + listing).not.toContain('psql')
+    expect(await processesIn(record.dir)).toEqual([])
+
+    await Promise.all([copyBack(record, 'first'), copyBack(record, 'second')])
+    expect(await cluster.query('select from first union all select from second', 'shop')).toHaveLength(400)
+    expect(await processesIn(record.dir)).toEqual([])
+    await expireAfter(0)
+    expect(await findListed(record)).toMatchObject({ state: 'waiting', expiresAt: record.expiresAt })
+
+    expect((await cli('instance', 'keep', 'shop', instance)).stdout).toContain(`: ${record.connect}\n`)
+    await copyBack(record, 'third')
+    await expireAfter(25)
+    expect(await queryRows(record.postgres?.connection ?? '', 'table public.invoices')).toHaveLength(200)
+  })
+
+  it('keeps its server until the last user is done, and loses a server that a killed worker has left', async () => {
+    const record = await preview()
+    const use = <T>(body: () => Promise<T>) => withRunningInstance(record.dir, createSilentContext(), body)
+    const readRows = () => queryRows(record.postgres?.connection ?? '', 'table public.invoices')
+    await use(async () => {
+      await use(readRows)
+      await expireAfter(25)
+      expect(await readRows()).toHaveLength(200)
+    })
+    expect(await processesIn(record.dir)).toEqual([])
+
+    // The server crashes, and the next user's worker dies without stopping it.
+    await use(async () => {
+      signalAll(await processesIn(record.dir), 'SIGKILL')
+      await waitFor('the crash', async () => (await processesIn(record.dir)).length === 0)
+    })
+    await startIfWaiting(record)
+    expect(await readRows()).toHaveLength(200)
+    await expireAfter(0)
+    expect(await processesIn(record.dir)).toEqual([])
+    await expireAfter(25)
+    expect(existsSync(record.dir)).toBe(false)
+  })
+
+  it('replaces an earlier preview of the same repair, and no other', async () => {
+    const others = [await preview({ requestedBy: 'bo' }), await preview({ where: 'id < 5' })]
+    const withServer = await preview({ allRows: true })
+    const [earlier, newer] = [await preview(), await preview({ tables: ['public.invoices'] })]
+    expect([earlier, newer, withServer, ...others].map(({ dir }) => existsSync(dir))).toEqual([
+      false,
+      true,
+      true,
+      true,
+      true,
+    ])
+  })
+
+  it('does not replace a preview that was kept, or on which a copy-back waits', async () => {
+    const kept = await preview()
+    await stack.run('keepInstance', { source: 'shop', instance: kept.instance, requestedBy: 'ana' })
+    const awaited = await preview()
+    const input = { source: 'shop', instance: awaited.instance, tables: ['invoices'], requestedBy: 'ana', review: true }
+    const waiting = await stack.client.workflow.start('copyBack', {
+      taskQueue: 'holdfast',
+      workflowId: 'awaited',
+      args: [input],
+    })
+    await waitFor(
+      'its preview',
+      async () => (await waiting.query<{ decision?: object }>('view')).decision !== undefined,
+    )
+    expect(await processesIn(awaited.dir)).toEqual([])
+
+    await preview({ allRows: true })
+    expect([kept, awaited].map(({ dir }) => existsSync(dir))).toEqual([true, true])
+    await waiting.terminate()
   })
 })
 

@@ -65,7 +65,8 @@ it('loads only the differing rows of a large table, unless all are requested', S
       '--json',
       ...options,
     )
-    const { connection = '' } = JSON.parse(stdout) as RestoreReport
+    const { connection = '', instance } = JSON.parse(stdout) as RestoreReport
+    await cli('instance', 'keep', 'shop', instance)
     return Number(await queryColumn(connection, 'select count(*) from public.contacts'))
   }
   expect(await countLoaded()).toBeLessThan(200)

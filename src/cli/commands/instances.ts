@@ -4,9 +4,9 @@ import { getSourceConfig } from '../../config/lookup.ts'
 import { includeIfRetired } from '../../config/discovery/retired-sources.ts'
 import type { ListedInstance } from '../../contract/instances.ts'
 import { errors, EXIT } from '../../core/errors.ts'
-import { formatBytes, formatDuration } from '../../core/format.ts'
+import { formatBytes, formatDuration, formatShortList, printable } from '../../core/format.ts'
 import { toWarnings } from '../../core/warnings.ts'
-import { formatHostSuffix, formatWarnings } from '../../results/format-result.ts'
+import { formatHostSuffix, formatStartHint, formatWarnings } from '../../results/format-result.ts'
 import {
   byOption,
   collectRepeated,
@@ -62,7 +62,7 @@ export function addInstanceCommands(program: CliCommand): void {
     .handle((context, values) => (values['keptDatabases'] ? printKeptDatabases : printInstances)(context, values))
   instances
     .command('keep <source> <instance>')
-    .description('keep a restored instance until it is discarded')
+    .description('keep a restored instance until it is discarded, and start the server of a preview')
     .option(...HOST_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())
@@ -119,11 +119,12 @@ async function printInstances(context: CommandContext, { source }: OptionValues)
 }
 
 function formatInstance(listed: ListedInstance): string[] {
-  const { source, instance, host, state, recoveryPoint, recoveredTo, owner, connect } = listed
+  const { source, instance, host, state, recoveryPoint, recoveredTo, owner, connect, tables = [] } = listed
   return [
     `${source} ${instance}${formatHostSuffix(host)}: ${state}, ${describeExpiry(listed, Date.now())}`,
     `  restored from ${recoveryPoint}${recoveredTo ? ` to ${recoveredTo}` : ''}${owner ? ` by ${owner}` : ''}`,
-    ...(state === 'stopped' ? [] : [`  ${connect}`]),
+    ...(tables.length > 0 ? [`  tables: ${printable(formatShortList(tables))}`] : []),
+    ...(state === 'stopped' ? [] : [`  ${state === 'waiting' ? formatStartHint(listed) : connect}`]),
   ]
 }
 

@@ -2,7 +2,7 @@
  * Detects that a restored PostgreSQL instance has become more than a copy of a backup, and so must not be deleted
  * automatically.
  */
-import { readdir, readFile } from 'node:fs/promises'
+import { glob, readdir, readFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { queryValue, withClient } from '../connection/client.ts'
@@ -44,14 +44,31 @@ export const checkUnchanged = (connection: string, since?: string): Promise<stri
  */
 export async function listCommitDirs(dir: string, since: string | undefined): Promise<string[]> {
   const dataDir = join(dir, 'data')
-  // Files are missing after an interrupted removal.
-  const control = await readFile(join(dataDir, 'global', 'pg_control')).catch(ifMissing(undefined))
-  if (!control) return []
-  // `ControlFileData.state` in PostgreSQL's pg_control.h: 1 is "shut down", and 2 is "shut down in recovery".
-  const isClean = [1, 2].includes(control.readInt32LE(16))
+  const isClean = await wasShutDownCleanly(dataDir)
+  if (isClean === undefined) return []
   if (isClean && since !== undefined && !(await mayHaveCommits(join(dataDir, 'pg_xact'), since))) return []
   const names = isClean ? ['pg_xact'] : ['pg_xact', 'pg_wal']
   return (await readdir(dataDir)).filter((name) => names.includes(name)).map((name) => join(dataDir, name))
+}
+
+/** Returns undefined if the control file is missing, as after an interrupted removal. */
+async function wasShutDownCleanly(dataDir: string): Promise<boolean | undefined> {
+  const control = await readFile(join(dataDir, 'global', 'pg_control')).catch(ifMissing(undefined))
+  // `ControlFileData.state` in PostgreSQL's pg_control.h: 1 is "shut down", and 2 is "shut down in recovery".
+  return control && [1, 2].includes(control.readInt32LE(16))
+}
+
+/**
+ * Returns true if the stopped server in the scratch directory `dir` would start with all its rows, provided that it ran
+ * with fsync. A crash recovery empties unlogged tables, which have a file with the suffix `_init`.
+ *
+ * @see https://www.postgresql.org/docs/current/storage-init.html
+ */
+export async function canRestart(dir: string): Promise<boolean> {
+  const dataDir = join(dir, 'data')
+  const isClean = await wasShutDownCleanly(dataDir)
+  if (isClean === undefined || (await wasStartedManually(dir))) return false
+  return isClean || (await Array.fromAsync(glob('base/*/*_init', { cwd: dataDir }))).length === 0
 }
 
 /** A file in `pg_xact` has 32 pages of 8 kB, with two bits for each transaction. See PostgreSQL's clog.c and clog.h. */

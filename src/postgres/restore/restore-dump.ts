@@ -155,6 +155,7 @@ export async function restoreDatabase(
     database,
     matchedTables: load.matchedTables,
     isUntrusted,
+    restartOptions: { binDir, settings: chooseServerSettings(manifest, jobs) },
   }
   warnings.push(...(await warnAboutDumpLosses(target.connection, job.signal)))
   const bytes = await queryValue<number>(target.connection, 'select pg_database_size(current_database())::float8')
@@ -279,14 +280,17 @@ export function startScratchInstance(
   binDir: string,
   jobs: number,
 ) {
+  return startInstance({ dataDir: join(dir, 'data'), binDir, settings: chooseServerSettings(manifest, jobs), signal })
+}
+
+function chooseServerSettings(manifest: RestoreJob<unknown>['manifest'], jobs: number): Record<string, string> {
   // With `wal_level=minimal`, PostgreSQL 19 refuses to create a subscription that has `retain_dead_tuples`.
   const { hasSubscriptions = true } = readRecordedSource(manifest).database
-  const settings = {
+  return {
     ...SCRATCH_SETTINGS,
     max_connections: String(countConnections(jobs)),
     ...(hasSubscriptions && { wal_level: 'replica' }),
   }
-  return startInstance({ dataDir: join(dir, 'data'), binDir, settings, signal })
 }
 
 async function initScratchInstance(

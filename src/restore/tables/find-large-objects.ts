@@ -114,12 +114,12 @@ async function compareContents({ restored, live }: TableRestoreSessions, ids: re
   if (different.length > 0)
     warnings.push({
       id: 'restored-differently',
-      message: `the rows refer to ${plural(different.length, 'large object')} whose live content differs from the backup, and is kept: ${formatObjectIds(different)}. To get the old content, use lo_get in the restored instance`,
+      message: `the rows refer to ${plural(different.length, 'large object')} whose live content differs from the backup, and is kept: ${formatObjectIds(different)}. To get the old content, use lo_get in the restored instance, which holdfast instance keep starts`,
     })
   if (unreadable.length > 0)
     warnings.push({
       id: 'not-checked',
-      message: `cannot compare ${plural(unreadable.length, 'large object')} with the backup, because the role may not read the live content: ${formatObjectIds(unreadable)}. Compare the result of lo_get in the live database and in the restored instance`,
+      message: `cannot compare ${plural(unreadable.length, 'large object')} with the backup, because the role may not read the live content: ${formatObjectIds(unreadable)}. Compare the result of lo_get in the live database and in the restored instance, which holdfast instance keep starts`,
     })
   return warnings
 }

@@ -84,8 +84,7 @@ async function giveContentsToOwner(dir: string): Promise<void> {
 /** Returns the process that holds the lock of a state directory, or undefined if the lock is free. */
 export async function findLockHolder(dir: string): Promise<LockHolder | undefined> {
   const path = join(dir, STATE_LOCK_FILE)
-  const file = await open(path, 'r').catch(ifMissing(undefined))
-  if (!file || (await tryLock(file, ['--nonblock']).finally(() => file.close()))) return undefined
+  if (!(await isLocked(path))) return undefined
   const [, pid, pageUrl] = /^([1-9]\d*) (\S+)?$/.exec(await readFile(path, 'utf8')) ?? []
   return pid ? { pid: Number(pid), pageUrl } : undefined
 }
@@ -95,16 +94,27 @@ export async function findLockHolder(dir: string): Promise<LockHolder | undefine
  *
  * @throws BUSY if the lock is not free within two minutes.
  */
-export async function withFolderLock(dir: string, use: () => Promise<void>): Promise<void> {
-  const folder = await open(dir, 'r').catch(ifMissing(undefined))
+export const withFolderLock = <T>(dir: string, use: () => Promise<T>): Promise<T> => withLock(dir, '--exclusive', use)
+
+/** Like {@link withFolderLock}, but for a lock on a file that several callers can hold at once. */
+export const withSharedLock = <T>(path: string, use: () => Promise<T>): Promise<T> => withLock(path, '--shared', use)
+
+/** Returns true if any caller, in this process or another, holds a lock on the file. Returns false if it is missing. */
+export async function isLocked(path: string): Promise<boolean> {
+  const file = await open(path, 'r').catch(ifMissing(undefined))
+  return file !== undefined && !(await tryLock(file, ['--nonblock']).finally(() => file.close()))
+}
+
+async function withLock<T>(path: string, mode: '--exclusive' | '--shared', use: () => Promise<T>): Promise<T> {
+  const file = await open(path, 'r').catch(ifMissing(undefined))
   try {
-    if (!folder || (await tryLock(folder, ['--wait', '120']))) return await use()
-    throw errors.busy(`Cannot lock ${dir}: another process has held its lock for two minutes`, {
-      object: dir,
+    if (!file || (await tryLock(file, [mode, '--wait', '120']))) return await use()
+    throw errors.busy(`Cannot lock ${path}: another process has held its lock for two minutes`, {
+      object: path,
       next: 'try again later',
     })
   } finally {
-    await folder?.close()
+    await file?.close()
   }
 }
 

@@ -2,7 +2,7 @@
 import type { FastifyInstance } from 'fastify'
 import { html } from 'ghtml'
 import type { InstanceListing, ListedInstance } from '../../contract/instances.ts'
-import { formatDuration } from '../../core/format.ts'
+import { formatDuration, formatShortList } from '../../core/format.ts'
 import { listInstances } from '../../temporal/list-instances.ts'
 import type { WebContext } from '../api.ts'
 import {
@@ -55,6 +55,7 @@ export function instancesPage({ instances, problems }: InstanceListing, context:
 const STATE_BADGES: Record<ListedInstance['state'], readonly [Tone, label: string]> = {
   running: ['good', 'Running'],
   'in use': ['info', 'In use'],
+  waiting: ['neutral', 'Waiting'],
   stopped: ['warn', 'Stopped'],
   stored: ['neutral', 'Stored'],
   unknown: ['neutral', 'Unknown'],
@@ -62,9 +63,11 @@ const STATE_BADGES: Record<ListedInstance['state'], readonly [Tone, label: strin
 
 function renderInstance(listed: ListedInstance, context: FormContext): string {
   const { source, instance, host, state, recoveryPoint, recoveredTo, owner, createdAt, connect, destination } = listed
+  const tables: [string, string][] = listed.tables?.length ? [['Tables', html`${formatShortList(listed.tables)}`]] : []
   const figures = figureList([
     ['State', badge(...STATE_BADGES[state])],
     ['Source', sourceLink(source)],
+    ...tables,
     [
       'Recovery point',
       html`<code>${recoveryPoint}</code>!${recoveredTo && html` <span class="quiet">recovered to ${recoveredTo}</span>`}`,
@@ -75,7 +78,9 @@ function renderInstance(listed: ListedInstance, context: FormContext): string {
   const access =
     state === 'stopped'
       ? html`<p>Its server is no longer running, for example after a reboot. The data is still on the disk${host && ` of ${host}`}.</p>`
-      : renderConnectCommand(connect, host)
+      : state === 'waiting'
+        ? WAITING_NOTE
+        : renderConnectCommand(connect, host)
   return panel(instance, [figures, access, renderDestinationNote(destination), renderInstanceActions(listed, context)])
 }
 
@@ -84,6 +89,9 @@ function renderExpiry({ expiresAt, keptBecause }: ListedInstance, now: number): 
   const seconds = (Date.parse(expiresAt) - now) / 1000
   return html`!${renderTime(expiresAt)} <span class="quiet">${seconds > 0 ? `in ${formatDuration(seconds)}` : 'or as soon as it is idle'}</span>`
 }
+
+/** Replaces the connect command for the instance of a preview. */
+export const WAITING_NOTE = html`<p>Its server runs only during a copy-back. To query it, start and keep it.</p>`
 
 /** Renders the command that opens an instance, and the machine on which to run it. */
 export const renderConnectCommand = (connect: string, host: string | undefined): string =>
@@ -104,7 +112,11 @@ type InstanceRef = Pick<ListedInstance, 'source' | 'instance'> & Partial<ListedI
 export function renderInstanceActions(listed: InstanceRef, context: FormContext): string {
   const { source, instance, host, expiresAt, destination, keptBecause, state } = listed
   const input = { source, instance, host: host ?? '' }
-  const keep = expiresAt && !destination ? startForm(context, 'keepInstance', 'Keep', input, '', 'second') : ''
+  const isWaiting = state === 'waiting'
+  const keep =
+    isWaiting || (expiresAt && !destination)
+      ? startForm(context, 'keepInstance', isWaiting ? 'Start and keep' : 'Keep', input, '', 'second')
+      : ''
   if (destination || (keptBecause === undefined && state !== 'in use'))
     return actionBar([keep, startForm(context, 'discardInstance', 'Discard', input, '', 'second')])
   const warning = html`<p>This stops the instance and deletes its data, including all changes since the restore.</p>`

@@ -6,7 +6,7 @@ import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { bulletList, figureList, notice, panel, paragraphs, renderTextTable, renderTime } from './components.ts'
 import { checkbox, type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
-import { renderConnectCommand, renderDestinationNote, renderInstanceActions } from './instances.ts'
+import { renderConnectCommand, renderDestinationNote, renderInstanceActions, WAITING_NOTE } from './instances.ts'
 import {
   describeUnknownRows,
   hasPreview,
@@ -88,9 +88,12 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
   if (expiresAt && !destination) figures.push(['Expires unless it is kept', renderTime(expiresAt)])
   return panel('Restored instance', [
     figureList(figures),
-    renderConnectCommand(formatConnectCommand(report), host),
+    report.isServerStopped ? WAITING_NOTE : renderConnectCommand(formatConnectCommand(report), host),
     renderDestinationNote(destination),
-    renderInstanceActions({ source, instance, host, expiresAt, destination }, context),
+    renderInstanceActions(
+      { source, instance, host, expiresAt, destination, state: report.isServerStopped ? 'waiting' : undefined },
+      context,
+    ),
   ])
 }
 
