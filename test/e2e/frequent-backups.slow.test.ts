@@ -1,31 +1,25 @@
 /**
  * Accepts the offer of `init` to back up every 15 minutes, and triggers the resulting schedules against a real server.
  */
-import { readFile, rm, writeFile } from 'node:fs/promises'
+import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { parse, stringify } from 'yaml'
+import { parse } from 'yaml'
 import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import type { BackupResult } from '../../src/contract/results.ts'
 import { viewQuery } from '../../src/contract/updates-and-signals.ts'
-import { startDaemon } from '../../src/util/process/run.ts'
-import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { answer, holdfast, inTerminal } from '../support/cli.ts'
-import { postponeSchedules } from '../support/postpone-schedules.ts'
+import { startWorkerAfterInit } from '../support/init-daemons.ts'
 
-const HOLDFAST = join(import.meta.dirname, '../../scripts/holdfast')
 const WAIT = { timeout: 60_000, interval: 200 }
 
-/** Runs `init` on a terminal, and starts a worker. Unlike `up`, a worker leaves the first backup to the schedule. */
+/** Runs `init` on a terminal, and starts a worker. */
 async function startInstallation() {
   const dir = await createAccessibleTempDir('holdfast-frequent-')
   onTestFinished(() => rm(dir, { recursive: true, force: true }))
   const cluster = await createCluster({ dbname: 'orders' })
   onTestFinished(() => cluster.destroy())
   await cluster.query('create table orders as select id, md5(id::text) from generate_series(1, 60000) id', 'orders')
-  const temporal = await startTemporal()
-  onTestFinished(() => temporal.stop())
 
   const file = join(dir, 'holdfast.yaml')
   const init = inTerminal(['init', '--connection', `postgres://postgres@127.0.0.1:${cluster.port}/`, '--config', file])
@@ -37,17 +31,7 @@ async function startInstallation() {
     logical: { calendar: 'every 15m' },
     verify: { calendar: 'daily 03:30' },
   })
-  config.temporal.address = temporal.address
-  delete config.sources['holdfast-config']
-  postponeSchedules(config)
-  await writeFile(file, stringify(config))
-
-  await answer(['--config', file, 'apply'])
-  const command = { program: HOLDFAST, args: ['--config', file, 'worker'], env: { TMPDIR: dir } }
-  const worker = await startDaemon(command, { logFile: join(dir, 'worker.log') })
-  onTestFinished(async () => void (await worker.stop({ graceMs: 60_000 })))
-  const client = await connectClient({ address: temporal.address, namespace: 'default' })
-  onTestFinished(() => client.connection.close())
+  const client = await startWorkerAfterInit(file)
   const trigger = async (name: string) => {
     const schedule = client.schedule.getHandle(`holdfast/orders/${name}`)
     const listActions = async () => (await schedule.describe()).info.recentActions

@@ -1,17 +1,12 @@
 /** Stops a real PostgreSQL server over the scheduled backups of its databases. */
-import { readFile, rm, writeFile } from 'node:fs/promises'
+import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { parse, stringify } from 'yaml'
 import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
-import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import type { HealthReason } from '../../src/monitoring/status/health.ts'
-import { connectClient } from '../../src/util/network/temporal-connection.ts'
-import { startDaemon } from '../../src/util/process/run.ts'
 import { answer, holdfast } from '../support/cli.ts'
-import { postponeSchedules } from '../support/postpone-schedules.ts'
+import { startWorkerAfterInit } from '../support/init-daemons.ts'
 
-const HOLDFAST = join(import.meta.dirname, '../../scripts/holdfast')
 const WAIT = { timeout: 90_000, interval: 500 }
 const DATABASES = ['orders', 'users']
 
@@ -22,22 +17,10 @@ it('backs up the databases of a server by itself after an outage', { timeout: 30
   onTestFinished(() => cluster.destroy())
   await cluster.query('create database users')
   for (const name of DATABASES) await cluster.query('create table items as select 1 as id', name)
-  const temporal = await startTemporal()
-  onTestFinished(() => temporal.stop())
 
   const file = join(dir, 'holdfast.yaml')
   await answer(['init', '--connection', `postgres://postgres@127.0.0.1:${cluster.port}/`, '--config', file])
-  const config = parse(await readFile(file, 'utf8'))
-  config.temporal.address = temporal.address
-  delete config.sources['holdfast-config']
-  postponeSchedules(config)
-  await writeFile(file, stringify(config))
-  await answer(['--config', file, 'apply'])
-  const command = { program: HOLDFAST, args: ['--config', file, 'worker'], env: { TMPDIR: dir } }
-  const worker = await startDaemon(command, { logFile: join(dir, 'worker.log') })
-  onTestFinished(async () => void (await worker.stop({ graceMs: 60_000 })))
-  const client = await connectClient({ address: temporal.address, namespace: 'default' })
-  onTestFinished(() => client.connection.close())
+  const client = await startWorkerAfterInit(file)
 
   await cluster.stop()
   for (const name of DATABASES) await client.schedule.getHandle(`holdfast/${name}/logical`).trigger()

@@ -2,21 +2,16 @@
  * Stops a server with 40 databases over their scheduled backups, for longer than the notification delay. The schedules
  * of the backups are triggered, because their start is spread over ten minutes. Everything else runs by itself.
  */
-import { readFile, rm, writeFile } from 'node:fs/promises'
+import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { parse, stringify } from 'yaml'
-import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { Overview } from '../../src/monitoring/status/health.ts'
 import { NOTIFY_SCHEDULE_ID } from '../../src/temporal/schedules.ts'
-import { connectClient } from '../../src/util/network/temporal-connection.ts'
-import { startDaemon } from '../../src/util/process/run.ts'
 import { answer, holdfast } from '../support/cli.ts'
-import { postponeInitSchedules } from '../support/postpone-schedules.ts'
+import { editConfig, startUpAfterInit } from '../support/init-daemons.ts'
 import { startHttpReceiver } from '../support/receivers.ts'
 
-const HOLDFAST = join(import.meta.dirname, '../../scripts/holdfast')
 const WAIT = { timeout: 600_000, interval: 5_000 }
 const DATABASES = Array.from({ length: 40 }, (_, index) => `db${String(index).padStart(2, '0')}`)
 
@@ -27,11 +22,6 @@ it('40 databases recover from an outage by themselves, with at most three messag
   onTestFinished(() => rm(dir, { recursive: true, force: true }))
   const file = join(dir, 'holdfast.yaml')
   const cli = (...args: string[]) => ['--config', file, ...args]
-  const editConfig = async (change: (config: ReturnType<typeof parse>) => void) => {
-    const config = parse(await readFile(file, 'utf8'))
-    change(config)
-    await writeFile(file, stringify(config))
-  }
   const readStatus = async (): Promise<Overview & { running: unknown[] }> =>
     JSON.parse((await holdfast(cli('status', '--json'))).stdout)
   const receiver = await startHttpReceiver()
@@ -42,27 +32,15 @@ it('40 databases recover from an outage by themselves, with at most three messag
   onTestFinished(() => cluster.destroy())
   for (const name of DATABASES.slice(1)) await cluster.query(`create database ${name}`)
   for (const name of DATABASES) await cluster.query('create table items as select 1 id', name)
-  const address = `127.0.0.1:${await freePort()}`
   await answer(cli('init', '--connection', `postgres://postgres@127.0.0.1:${cluster.port}/`))
-  await postponeInitSchedules(file)
-  await editConfig(({ temporal, sources }) => {
-    temporal.address = address
-    delete sources['holdfast-config']
-  })
-  const logFile = join(dir, 'up.log')
-  const args = cli('up', '--port', String(await freePort()))
-  const daemon = await startDaemon({ program: HOLDFAST, args, env: { TMPDIR: dir } }, { logFile })
-  onTestFinished(async () => void (await daemon.stop({ graceMs: 60_000 })))
-  await expect.poll(() => readFile(logFile, 'utf8'), WAIT).toContain('The first backups are done')
+  const client = await startUpAfterInit(file, WAIT)
   await expect.poll(async () => (await readStatus()).reasons, WAIT).toEqual([])
 
-  await editConfig((config) => {
+  await editConfig(file, (config) => {
     const channels = { hook: { type: 'webhook', url: receiver.url } }
     const severities = { P2: { after: '1m' }, P3: { after: '1m' } }
     config.notifications = { allowPrivateAddresses: true, channels, severities }
   })
-  const client = await connectClient({ address, namespace: 'default' })
-  onTestFinished(() => client.connection.close())
   await expect.poll(() => client.schedule.getHandle(NOTIFY_SCHEDULE_ID).describe(), WAIT).toBeDefined()
 
   await cluster.stop()

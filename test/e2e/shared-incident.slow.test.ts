@@ -1,19 +1,14 @@
 /** Tests that the databases, the WAL stream and the discovery of a server that is down share one incident. */
-import { readFile, rm, writeFile } from 'node:fs/promises'
+import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { expect, it, onTestFinished } from 'vitest'
-import { parse, stringify } from 'yaml'
-import { freePort } from '../../scripts/toolbox/ports.ts'
 import { createAccessibleTempDir, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { CHECK_NOW_SIGNAL } from '../../src/contract/notify.ts'
 import type { Overview } from '../../src/monitoring/status/health.ts'
-import { connectClient } from '../../src/util/network/temporal-connection.ts'
-import { startDaemon } from '../../src/util/process/run.ts'
 import { answer, holdfast } from '../support/cli.ts'
-import { postponeInitSchedules } from '../support/postpone-schedules.ts'
+import { editConfig, startUpAfterInit } from '../support/init-daemons.ts'
 import { startHttpReceiver } from '../support/receivers.ts'
 
-const HOLDFAST = join(import.meta.dirname, '../../scripts/holdfast')
 const WAIT = { timeout: 150_000, interval: 3_000 }
 
 it('a server that is down causes one incident with at most three messages', { timeout: 600_000 }, async () => {
@@ -21,11 +16,6 @@ it('a server that is down causes one incident with at most three messages', { ti
   onTestFinished(() => rm(dir, { recursive: true, force: true }))
   const file = join(dir, 'holdfast.yaml')
   const cli = (...args: string[]) => ['--config', file, ...args]
-  const editConfig = async (change: (config: ReturnType<typeof parse>) => void) => {
-    const config = parse(await readFile(file, 'utf8'))
-    change(config)
-    await writeFile(file, stringify(config))
-  }
   const listProblems = async () => {
     const { reasons }: Overview = JSON.parse((await holdfast(cli('status', '--json'))).stdout)
     return reasons.map(({ code }) => code)
@@ -39,28 +29,16 @@ it('a server that is down causes one incident with at most three messages', { ti
   for (const database of ['shop', 'blog']) await cluster.query('create table items as select 1 id', database)
   await cluster.query("alter system set max_slot_wal_keep_size = '1GB'")
   await cluster.query('select pg_reload_conf()')
-  const address = `127.0.0.1:${await freePort()}`
   await answer(cli('init', '--continuous', '--connection', `postgres://postgres@127.0.0.1:${cluster.port}/`))
-  await postponeInitSchedules(file)
-  await editConfig(({ temporal, sources }) => {
-    temporal.address = address
-    delete sources['holdfast-config']
-  })
-  const logFile = join(dir, 'up.log')
-  const args = cli('up', '--port', String(await freePort()))
-  const daemon = await startDaemon({ program: HOLDFAST, args, env: { TMPDIR: dir } }, { logFile })
-  onTestFinished(async () => void (await daemon.stop({ graceMs: 60_000 })))
-  await expect.poll(() => readFile(logFile, 'utf8'), WAIT).toContain('The first backups are done')
+  const client = await startUpAfterInit(file, WAIT)
   await expect.poll(listProblems, WAIT).toEqual([])
 
   // Without a delay, every incident causes a message. The reload also starts a search for new databases.
   await cluster.stop()
-  await editConfig((config) => {
+  await editConfig(file, (config) => {
     const channels = { hook: { type: 'webhook', url: receiver.url } }
     config.notifications = { allowPrivateAddresses: true, channels, severities: { P2: { after: '0s' } } }
   })
-  const client = await connectClient({ address, namespace: 'default' })
-  onTestFinished(() => client.connection.close())
   const checkNow = async () => {
     await client.schedule.getHandle('holdfast/incidents').trigger('SKIP')
     const query = "WorkflowType = 'notify' AND ExecutionStatus = 'Running'"
