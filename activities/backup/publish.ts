@@ -53,7 +53,7 @@ interface Publication {
   parents?: string[]
   /** A sudden drop in the source's size that no operator has accepted yet. */
   shrink?: Shrink
-  /** Sentences about the tables that have shrunk or changed unusually in this backup without an alarm. */
+  /** Sentences about the tables and large objects that have shrunk or changed unusually in this backup without an alarm. */
   shrinkNotes?: string[]
   /** False if retention would have nothing to do now. */
   isRetentionDue?: boolean
@@ -104,7 +104,8 @@ export function createPublishActivities(services: Services) {
       const threshold = staged.imported || staged.unappliedConfig ? undefined : parseShrinkThreshold(shrinkThreshold)
       const measured = { ...described, source, kind, driver, label: staged.reference?.label }
       const backup = { ...measured, counters: staged.consistency.counters }
-      const guard = await checkSize(catalog, backup, points, threshold, findEventsConfig(config, source))
+      const events = findEventsConfig(config, source)
+      const { largeObjectNote, ...guard } = await checkSize(catalog, backup, points, threshold, events)
       const keys = listStoredObjects(staged).flatMap(({ key }) => (parsePointKey(key)?.id === id ? [] : key))
       const parents = staged.delta?.parents ?? [...resolveParentIds(source, dependsOn, points), ...listOwnerIds(keys)]
       // The locks were first extended when the base was selected.
@@ -141,7 +142,7 @@ export function createPublishActivities(services: Services) {
       const isVerificationDue =
         all.length === 1 && all[0]?.isScheduled && findVerificationInterval(configured) !== undefined
       return {
-        ...describePublished(all, id, hasSearchableWal(config, source)),
+        ...describePublished(all, id, hasSearchableWal(config, source), largeObjectNote),
         parents,
         shrink: guard.shrink,
         isRetentionDue: isRetentionDue(config, source, all),
@@ -159,7 +160,12 @@ export function createPublishActivities(services: Services) {
 }
 
 /** Describes the published recovery point `id`, given all recovery points of its source. */
-function describePublished(points: readonly PointSummary[], id: string, hasWal: boolean): Publication {
+function describePublished(
+  points: readonly PointSummary[],
+  id: string,
+  hasWal: boolean,
+  largeObjectNote?: string,
+): Publication {
   const point = points.find((candidate) => candidate.id === id)
   if (point?.unappliedConfig)
     return { id, parents: point.parents, configWarning: `${describeFork(point)}. Next: ${SAME_CONFIG_ADVICE}` }
@@ -171,6 +177,7 @@ function describePublished(points: readonly PointSummary[], id: string, hasWal: 
   const shrinkNotes = point && [
     ...describeTableShrinks(point.source, shrunken, hasWal),
     ...changes.map((change) => adviseOnTableChange(point.source, change, hasWal)),
+    ...(largeObjectNote ? [largeObjectNote] : []),
   ]
   return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
 }

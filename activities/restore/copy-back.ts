@@ -93,7 +93,8 @@ export function createCopyBackActivities(services: Services) {
         const changed = copied.tables.filter(
           ({ method, rows }) => method === 'recreate' || (method !== 'new table' && rows > 0),
         )
-        if (changed.length === 0 && !copied.createdDependents?.length) return { source, instance, ...copied }
+        const hasObjects = copied.createdDependents?.length || (into === undefined && copied.largeObjects)
+        if (changed.length === 0 && !hasObjects) return { source, instance, ...copied }
 
         const repaired = changed.length > 0 ? changed.map(({ target }) => target) : tables
         const { recoveryPoint, undo, where, revert } = scope

@@ -45,7 +45,7 @@ export function limitRestoredRows(
   const filter = revert
     ? skipAllRows
     : createLiveRowFilter({ live: () => services.liveConnection(manifest.source), signal }, manifest, [
-        ...tables.map((name) => ({ name, allowsNoKey: where !== undefined })),
+        ...tables.map((name) => ({ name, allowsNoKey: where !== undefined, hasCondition: where !== undefined })),
         ...relatedTables.map((name) => ({ name, allowsNoKey: true })),
       ])
   const totals = new Map<string, number>()

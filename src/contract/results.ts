@@ -229,6 +229,8 @@ export interface CopyBackResult extends LostDependents {
   relatedTables?: string[]
   /** The names of the dependent objects that were recreated. */
   createdDependents?: string[]
+  /** The number of large objects that were restored. */
+  largeObjects?: number
   /** True if the copy-back changed a table of the application, or its dependent objects. */
   isRepair?: true
   /** True if the instance has nothing more to copy back. */

@@ -15,6 +15,7 @@ import { ignoreErrorCodes } from '../core/errors.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import { groupCounters } from '../core/points/table-activity.ts'
 import { watchWrites } from '../core/retention/table-changes.ts'
+import { describeLargeObjectLoss } from '../core/retention/large-object-loss.ts'
 import { isRegularBackup } from '../core/points/ids.ts'
 import type { EventsConfig } from '../postgres/dump-config.ts'
 import { listDerivedPatterns, listResetPatterns } from '../postgres/event-store/derived-tables.ts'
@@ -26,8 +27,8 @@ type NewBackup = MeasuredPoint &
   Pick<Manifest['consistency'], 'counters'>
 
 /**
- * Returns the fields of a new manifest that record a loss of data. Reads the previous manifest, and two more if
- * something has shrunk.
+ * Returns the fields of a new manifest that record a loss of data, and a note about lost large objects. Reads the
+ * previous manifest, and two more if something has shrunk.
  *
  * @param points - The published recovery points of the source.
  * @param threshold - A loss of more than this fraction (0 to 1) is a shrink. If undefined, no new shrink is detected.
@@ -39,7 +40,7 @@ export async function checkSize(
   points: readonly PointSummary[],
   threshold: number | undefined,
   events?: EventsConfig,
-): Promise<Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo' | 'tableWatch'>> {
+): Promise<Pick<Manifest, 'shrink' | 'shrinkAcceptedUpTo' | 'tableWatch'> & { largeObjectNote?: string }> {
   const { source, id, kind, createdAt, versions } = backup
   const content = backup.content && omitWorkTables(backup.content, { versions })
   const readCounts = async (pointId: string | undefined) => {
@@ -55,6 +56,7 @@ export async function checkSize(
       at: manifest.createdAt,
       rows: countRootRows(counted),
       counters: groupCounters(counted, manifest.consistency.counters),
+      largeObjects: manifest.content.largeObjects.count,
       watch: manifest.tableWatch,
       resetPatterns: events ? listResetPatterns(events, manifest, backup) : [],
       hasWorkTables: Object.keys(counted.tables).length < Object.keys(manifest.content.tables).length,
@@ -103,7 +105,8 @@ export async function checkSize(
   const isRoutine =
     reference &&
     (isRoutineDecline(reference.rows, rows, tableWatch, threshold) || isOnlyReset(reference, rows, threshold))
-  return { ...(isRoutine ? checkShrink(backup, points, undefined, tables) : checked), tableWatch }
+  const largeObjectNote = describeLargeObjectLoss(source, previous, content.largeObjects.count, threshold)
+  return { ...(isRoutine ? checkShrink(backup, points, undefined, tables) : checked), tableWatch, largeObjectNote }
 }
 
 const omitTables = (rows: RowCounts, patterns: readonly string[]): RowCounts =>

@@ -252,12 +252,13 @@ function describeDestination({ target, database, server }: RestoreReport): strin
 }
 
 /** Returns one line for each table that a copy-back wrote and each dependent object that it created. */
-export const describeCopiedObjects = ({ tables, createdDependents = [] }: CopyBackResult): string[] => [
+export const describeCopiedObjects = ({ tables, largeObjects, createdDependents = [] }: CopyBackResult): string[] => [
   ...tables.map(({ method, target, rows }) => {
     if (method === 'revert') return `reverted ${plural(rows, 'row')} of ${target}`
     return method === 'merge'
       ? `inserted ${plural(rows, 'missing row')} into ${target}`
       : `created ${target} with ${plural(rows, 'row')}`
   }),
+  ...(largeObjects ? [`restored ${plural(largeObjects, 'large object')}`] : []),
   ...createdDependents.map((name) => `created the ${name}`),
 ]

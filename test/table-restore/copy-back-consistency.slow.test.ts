@@ -4,7 +4,17 @@ import { lookUpProgram } from '../../scripts/toolbox/find.ts'
 import { withRestoredSession } from '../../src/postgres/restore/restore-sessions.ts'
 import { resolveRevertedColumns, saveRevert } from '../../src/restore/tables/revert.ts'
 import { findTable, type TableInfo } from '../../src/restore/tables/table-info.ts'
-import { cluster, copyBack, live, mistake, newReceipt, preview, useDatabases, values } from '../support/copy-back.ts'
+import {
+  cluster,
+  copyBack,
+  live,
+  mistake,
+  newReceipt,
+  preview,
+  previewWith,
+  useDatabases,
+  values,
+} from '../support/copy-back.ts'
 import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
@@ -116,6 +126,52 @@ describe('large objects', () => {
       'copy',
     )
     await expect(copyBack('t')).rejects.toMatchObject({ next: expect.stringContaining('--where') })
+  })
+
+  describe('that live rows refer to', () => {
+    const PARTITIONED = `${OBJECTS}; create table t (id int primary key, body oid[]) partition by hash (id);
+      create table t0 partition of t for values with (modulus 1, remainder 0); insert into t values (1, '{70001,70002}')`
+
+    it.each([
+      ['alone', DOCS, UNLINK],
+      ['together with those of lost rows', DOCS, `delete from t where id = 1; ${UNLINK}`],
+      ['for a row that is newer than the backup', DOCS, `update t set id = 9 where id = 2; ${UNLINK}`],
+      ['for an array in a partition', PARTITIONED, UNLINK],
+    ])('come back %s', async (_, before, after) => {
+      await mistake(before, after)
+      expect(await preview('t')).toContain('restores 2 large objects')
+      expect((await previewWith('t')).tables[0]?.isUnchanged).toBeUndefined()
+      expect(await copyBack('t')).toMatchObject({ largeObjects: 2, warnings: [] })
+      expect(await listObjects()).toEqual(['70001 one', '70002 two'])
+      expect((await previewWith('t')).tables[0]?.isUnchanged).toBe(true)
+    })
+
+    it('come back only for the rows that match a condition', async () => {
+      await mistake(DOCS, UNLINK)
+      expect((await copyBack('t', { where: 'id = 2' })).warnings).toEqual([])
+      expect(await listObjects()).toEqual(['70002 two'])
+    })
+
+    it('do not come back if no row refers to them any more', async () => {
+      await mistake(DOCS, `update t set body = null where id = 1; ${UNLINK}`)
+      await copyBack('t')
+      expect(await listObjects()).toEqual(['70002 two'])
+    })
+
+    it('cause a warning if the backup has only some of them', async () => {
+      await mistake(DOCS, `insert into t values (4, 80000); ${UNLINK}`)
+      const text = /live rows .* public.t.body .* 1 large object .*: 80000\./
+      expect(await preview('t')).toMatch(text)
+      expect(warningsOf(await copyBack('t'))).toEqual([expect.stringMatching(text)])
+    })
+
+    it('are found without running the code of an index', async () => {
+      await mistake(
+        `${DOCS}; create function f() returns int immutable language plpgsql as $$begin return 1; end$$; create index on t ((id + f()))`,
+        `${UNLINK}; create or replace function f() returns int immutable language plpgsql as $$begin raise 'ran'; end$$`,
+      )
+      expect(await preview('t')).toContain('restores 2 large objects')
+    })
   })
 
   const MANAGED = `${DOCS}; create extension lo; create trigger files before update or delete on t for each row execute function lo_manage(body)`

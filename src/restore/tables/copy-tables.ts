@@ -44,6 +44,7 @@ import {
   type TransactionOptions,
   writeTables,
 } from './transaction.ts'
+import { findUnlinkedObjects } from './unlinked-large-objects.ts'
 import { requireFittingTypes, withoutViolatedTypes } from './violations.ts'
 
 export interface CopyTablesOptions extends TableRestoreScope, NewTableNaming, TransactionOptions {
@@ -182,6 +183,11 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
   const largeObjects = await planLargeObjects(
     sessions,
     allRows.flatMap(({ written }) => written),
+    await findUnlinkedObjects(
+      sessions,
+      options,
+      planned.map(({ plan }) => plan),
+    ),
   )
   const createsObjects = largeObjects.missing.length > 0 || planned.some(({ plan }) => plan.way !== 'merge')
   if (createsObjects) await requireSameCatalog(sessions.restored, options, tables)

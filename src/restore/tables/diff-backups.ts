@@ -18,6 +18,7 @@ import {
 } from '../../postgres/dump/stored-rows.ts'
 import { readEntries } from '../../postgres/load/plan-load.ts'
 import { parseCopyTarget } from '../../postgres/backup/dump-toc.ts'
+import { LARGE_OBJECT_COLUMNS_SQL } from '../../postgres/restore/column-types.ts'
 import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { generateTempName, withLiveSession } from '../../postgres/restore/restore-sessions.ts'
 import { copyIntoRestored } from '../../postgres/restore/write-restored.ts'
@@ -53,16 +54,19 @@ const withDumpSession = async <T>({ live, signal }: LiveAccess, use: (client: Cl
  * Creates a filter that leaves out the rows that the live tables have with the same values. A table keeps all rows if
  * its live table cannot be read, or cannot take the missing rows.
  *
- * @param tables - The names of the restored tables. `allowsNoKey` is as for `planTableRestore`.
+ * @param tables - The names of the restored tables. `allowsNoKey` is as for `planTableRestore`. With
+ *   `hasCondition`, a table that refers to large objects keeps all rows, because the condition also selects its objects.
  */
 export function createLiveRowFilter(
   access: LiveAccess,
   manifest: Manifest,
-  tables: readonly { name: string; allowsNoKey: boolean }[],
+  tables: readonly { name: string; allowsNoKey: boolean; hasCondition?: boolean }[],
 ): RowFilter {
   const listMergeable = async (client: Client) => {
-    const members = await Array.fromAsync(tables, async ({ name, allowsNoKey }) => {
+    const members = await Array.fromAsync(tables, async ({ name, allowsNoKey, hasCondition }) => {
       const table = await findTable(client, name)
+      if (table && hasCondition && (await queryColumn(client, LARGE_OBJECT_COLUMNS_SQL, [table.name])).length > 0)
+        return []
       const isFit = table?.rules.length === 0 && (table.keys.length > 0 || (allowsNoKey && !hasInheritance(table)))
       return isFit ? table.tree.map(unquoteKeywords) : []
     })

@@ -32,6 +32,18 @@ const POSSIBLE_COLUMNS_SQL = `select name from (${COLUMN_ELEMENTS_SQL}) c join p
 const buildNumbersSql = (text: string): string => `select m[1]::int8::oid as id
   from regexp_matches(regexp_replace(${text} collate "C", '^[][0-9:-]+=', ''), '\\m[1-9][0-9]{0,9}\\M', 'g') m where m[1]::int8 < 2 ^ 32`
 
+/** Returns a query for the distinct OIDs `id` in a column. `from` is a FROM clause with the alias `t`. */
+export const buildObjectIdsSql = (column: string, from: string): string =>
+  `select distinct id from (select concat(t.${column}) from ${from}) t (value), lateral (${buildNumbersSql('value')}) n order by 1`
+
+/** Returns the OIDs in a column of restored rows. The parameters are as for {@link buildObjectIdsSql}. */
+export const listObjectIds = (restored: Client, column: string, from: string): Promise<number[]> =>
+  withoutUserCode(restored, () => queryColumn<number>(restored, buildObjectIdsSql(column, from)))
+
+/** Returns true if the database of `client` has any large object. */
+export const hasLargeObjects = async (client: Client): Promise<boolean> =>
+  Boolean((await client.query('select from pg_largeobject_metadata limit 1')).rowCount)
+
 /** Splits a list into parts of at most `size` items. */
 export const toBatches = <T>(items: readonly T[], size: number): T[][] =>
   Array.from({ length: Math.ceil(items.length / size) }, (_, index) => items.slice(index * size, (index + 1) * size))
@@ -47,19 +59,23 @@ export async function listAbsentObjects(client: Client, ids: readonly number[]):
 export const formatObjectIds = (ids: readonly number[]): string =>
   ids.slice(0, 5).join(', ') + (ids.length > 5 ? ` and ${ids.length - 5} more` : '')
 
-/** Decides which large objects must be restored with the values, and warns about objects that cannot be restored. */
+/**
+ * Decides which large objects must be restored with the values, and warns about objects that cannot be restored.
+ *
+ * @param unlinked - The result of `findUnlinkedObjects`, which is added to the plan.
+ */
 export async function planLargeObjects(
   sessions: TableRestoreSessions,
   all: readonly WrittenValues[],
+  unlinked: { ids: readonly number[]; warnings: readonly Warning[] },
 ): Promise<LargeObjectPlan> {
   const { restored, live } = sessions
-  const warnings: Warning[] = []
+  const warnings = [...unlinked.warnings]
 
   // An OID can also identify something else, and a backup of selected tables has no large objects.
-  const referenced = new Set<number>()
+  const referenced = new Set(unlinked.ids)
   for (const { name, label, from } of await listColumns(restored, all, LARGE_OBJECT_COLUMNS_SQL)) {
-    const sql = `select distinct id from (select concat(t.${name}) from ${from}) t (value), lateral (${buildNumbersSql('value')}) n order by 1`
-    const ids = await withoutUserCode(restored, () => queryColumn<number>(restored, sql))
+    const ids = await listObjectIds(restored, name, from)
     const unknown = new Set(await listAbsentObjects(restored, ids))
     for (const id of ids) if (!unknown.has(id)) referenced.add(id)
     if (unknown.size > 0)
@@ -130,7 +146,7 @@ async function findPossibleReferences(
   all: readonly WrittenValues[],
   referenced: ReadonlySet<number>,
 ): Promise<Warning[]> {
-  if (!(await restored.query('select from pg_largeobject_metadata limit 1')).rowCount) return []
+  if (!(await hasLargeObjects(restored))) return []
   const warnings: Warning[] = []
   for (const { name, label, from } of await listColumns(restored, all, POSSIBLE_COLUMNS_SQL)) {
     // A few IDs or amounts equal an OID by chance, so at least half of the rows with a number must match.

@@ -24,6 +24,7 @@ import { planLargeObjects, type WrittenValues } from './find-large-objects.ts'
 import { findOrphanedRows, findSequencePosition } from './referrers.ts'
 import { selectRowsToCopy } from './stage-rows.ts'
 import { findUniqueConflicts } from './unique-conflicts.ts'
+import { findUnlinkedObjects, type UnlinkedObjects } from './unlinked-large-objects.ts'
 import { describeRefusal, describeUnchecked, findViolations } from './violations.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { matchCondition } from './condition.ts'
@@ -145,7 +146,9 @@ async function previewChanges(scope: PreviewScope, selection: RowSelection, tabl
       const publications = describePublications(await planPublications(sessions, plan))
       const { written = [], ...described } = await describePlan(sessions, scope, selection, plan)
       Object.assign(preview, described)
-      preview.changes.push(...publications, ...(await describeLargeObjects(sessions, written)))
+      const unlinked = await findUnlinkedObjects(sessions, scope, [plan])
+      if (unlinked.ids.length > 0) preview.isUnchanged = undefined
+      preview.changes.push(...publications, ...(await describeLargeObjects(sessions, written, unlinked)))
 
       if (plan.way === 'merge' && plan.existing.triggers.length > 0) preview.triggers = plan.existing.triggers
       if (!scope.hasRestoreLogin && !preview.isUnchanged) await requireOwnerPrivileges(sessions.live, plan)
@@ -165,10 +168,14 @@ async function previewChanges(scope: PreviewScope, selection: RowSelection, tabl
 const toSentence = (text: string): string =>
   text.replace(/^(?:the|cannot) /, (word) => word.charAt(0).toUpperCase() + word.slice(1))
 
-async function describeLargeObjects(sessions: TableRestoreSessions, written: readonly WrittenValues[]) {
-  const { missing, warnings } = await planLargeObjects(sessions, written)
+async function describeLargeObjects(
+  sessions: TableRestoreSessions,
+  written: readonly WrittenValues[],
+  unlinked: UnlinkedObjects,
+) {
+  const { missing, warnings } = await planLargeObjects(sessions, written, unlinked)
   const restored = missing.length > 0 ? [`The copy-back also restores ${plural(missing.length, 'large object')}`] : []
-  return [...restored, ...warnings.map(({ message }) => toSentence(message))]
+  return [...restored, ...warnings.map(({ message }) => toSentence(message)), ...unlinked.remarks.map(toSentence)]
 }
 
 /** Describes the live rows that refer to a dropped table, and where its sequences continue. */

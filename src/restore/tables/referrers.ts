@@ -20,7 +20,12 @@ const CAN_READ_SQL = `select bool_and(relkind <> 'f' and not row_security_active
 /** Columns of a live table, or the reason why they cannot be read. */
 type LiveColumns = { problem: string; isMissing?: true } | { table: TableInfo; parts: string[]; problem?: undefined }
 
-async function openLiveColumns({ live }: TableRestoreSessions, name: string, columns: string[]): Promise<LiveColumns> {
+/** Checks that the session can read all rows of some columns of a live table. */
+export async function openLiveColumns(
+  { live }: TableRestoreSessions,
+  name: string,
+  columns: string[],
+): Promise<LiveColumns> {
   // Looking up a name fails without the privilege to use its schema.
   const denied = { problem: 'the role may not read all rows of that table' }
   const deniedSql = `select from pg_namespace where nspname = (parse_ident($1))[1] and not has_schema_privilege(oid, 'usage')`
@@ -44,7 +49,7 @@ async function openLiveColumns({ live }: TableRestoreSessions, name: string, col
  *
  * @param query - `build` gets a FROM clause with the alias `t`. If `isText` is set, its columns have the type text.
  */
-async function aggregateLiveColumns(
+export async function aggregateLiveColumns(
   { restored, live }: TableRestoreSessions,
   { table, parts }: { table: TableInfo; parts: string[] },
   query: { columns: string[]; result: string; build(from: string, isText: boolean): string },

@@ -97,11 +97,7 @@ export async function writeTables(
   if (options.triggers) await requireSameRows(live, all, copied, options)
   await requireLargeObjects(sessions, largeObjects)
   copied.warnings.push(...largeObjects.warnings, ...objectWarnings)
-  if (largeObjects.missing.length > 0)
-    copied.notes = [
-      ...(copied.notes ?? []),
-      `${plural(largeObjects.missing.length, 'large object')} came back with the rows`,
-    ]
+  if (largeObjects.missing.length > 0) copied.largeObjects = largeObjects.missing.length
   for (const table of all) {
     await runAsOwner(live, getTargetOwner(table.plan), table.afterRows, { isDefinition: true })
     copied.warnings.push(...table.warnings, ...(await applyAccess(live, table)))
