@@ -1,4 +1,5 @@
 /** The workflow that copies tables from a restored instance into the live database. */
+import type { Preview } from '../src/contract/decisions.ts'
 import { formatShortList } from '../src/core/format.ts'
 import { cleanupWorker, dataWorker } from './lib/activity-options.ts'
 import { awaitConfirmation } from './lib/await-decision.ts'
@@ -12,9 +13,9 @@ import { toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 
 /**
  * Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of
- * the source. A copy-back that only adds rows and tables waits for a confirmation only if `review` is set. A revert
- * changes live rows, so it needs a confirmation and takes a safety backup. A backup of the repaired data ends the run.
- * An instance that has nothing more to copy back is removed.
+ * the source. A copy-back that only adds rows and tables waits for a confirmation only if `review` is set. One that
+ * changes or removes live rows needs a confirmation, and takes a safety backup. A backup of the repaired data ends the
+ * run. An instance that has nothing more to copy back is removed.
  */
 export const copyBack = defineWorkflow('copyBack', {
   kind: 'copy back',
@@ -24,11 +25,11 @@ export const copyBack = defineWorkflow('copyBack', {
     const worker = dataWorker(host, 'restore')
 
     // With a fingerprint, the preview only checks the request before the safety backup.
-    let { confirm } = input
     const preview = () => worker.previewCopyBack(input, tables.join(', '))
-    if (confirm) await run.step('preview', preview)
+    let confirmed: Preview | undefined
+    if (input.confirm) confirmed = await run.step('preview', preview)
     else if (revert || (input.review && input.into === undefined))
-      confirm = (await awaitConfirmation(run, input, preview)).fingerprint
+      confirmed = await awaitConfirmation(run, input, preview)
 
     // The lock prevents a concurrent restore in place from replacing the database.
     const lock = {
@@ -37,13 +38,17 @@ export const copyBack = defineWorkflow('copyBack', {
       wait: true,
       description: `copy-back to ${source}`,
     }
-    const result = await withLocks(run, lock, async () => {
-      const description = `before the revert of ${tables[0]} by ${input.requestedBy}`
-      const safetyBackup = revert && (await takeSafetyBackup(run, { source, description }, toSafetyBackupError))
-      run.phase('copy back')
-      const copied = await run.step('copyBack', () => worker.copyBack({ ...input, confirm }, tables.join(', ')))
-      return { ...copied, safetyBackup }
-    })
+    // A preview has a fingerprint only if live rows may change, and the activity changes none without it.
+    const copy = (confirm: string | undefined) =>
+      withLocks(run, lock, async () => {
+        const description = `before the repair of ${formatShortList(tables)} by ${input.requestedBy}`
+        const safetyBackup = confirm && (await takeSafetyBackup(run, { source, description }, toSafetyBackupError))
+        run.phase('copy back')
+        const copied = await run.step('copyBack', () => worker.copyBack({ ...input, confirm }, tables.join(', ')))
+        return { ...copied, safetyBackup }
+      })
+    let result = await copy(confirmed?.fingerprint)
+    while (result.needsConfirmation) result = await copy((await awaitConfirmation(run, input, preview)).fingerprint)
     run.notes.push(...(result.notes ?? []))
     run.addWarnings(result.warnings)
 
@@ -61,8 +66,8 @@ export const copyBack = defineWorkflow('copyBack', {
 const toSafetyBackupError = ({ code, reason, next }: { code: string; reason: string; next?: string }): Error =>
   workflowFailure(
     toErrorCode(code, 'PROCESS_FAILED'),
-    `No value was reverted, because the safety backup cannot be taken: ${reason}`,
+    `No row was changed, because the safety backup cannot be taken: ${reason}`,
     {
-      next: `${next ?? 'fix that, then copy back again'}. To get the old rows without a backup, replace --revert with --into NAME`,
+      next: `${next ?? 'fix that, then copy back again'}. To get the old rows without a backup, restore them into a new table, with --into NAME`,
     },
   )

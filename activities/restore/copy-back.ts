@@ -15,6 +15,7 @@ import { previewTables, type TablesPreview } from '../../src/restore/tables/prev
 import { listReferencingTables } from '../../src/restore/tables/related-tables.ts'
 import { hasRestoredRows, withLiveSession } from '../../src/postgres/restore/restore-sessions.ts'
 import { formatCopyBackCommand, formatRevertOptions } from '../../src/core/shell.ts'
+import { plural } from '../../src/core/format.ts'
 import { errors } from '../../src/core/errors.ts'
 import { recordRepair } from '../../src/restore/record-repair.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
@@ -26,6 +27,8 @@ import { type Services, getSourceConfig } from '../runtime/services.ts'
 import { parseQualifiedName, unquoteKeywords } from '../../src/core/sql-lexer.ts'
 import { formatRestoreCommand } from '../../src/contract/restore-request.ts'
 import { describeRevert, listTablesToCopyBack } from '../../src/contract/table-preview.ts'
+import { toUndoneRecord, type UndoneTransaction } from '../../src/contract/undo.ts'
+import { describeUndo, listTablesToPreview } from '../../src/restore/changes/describe-undo.ts'
 import { matchTables } from '../../src/core/points/table-history.ts'
 import { writeSamples } from '../../src/restore/tables/sample-file.ts'
 import { readReceiptXid } from '../../src/restore/tables/transaction.ts'
@@ -39,8 +42,11 @@ import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 interface InstanceMetadata
   extends Pick<
     CopyTablesOptions,
-    'where' | 'conditionTables' | 'omittedRows' | 'revert' | 'undo' | 'removedRows' | 'catalogDigest'
+    'where' | 'conditionTables' | 'omittedRows' | 'revert' | 'changeSet' | 'catalogDigest'
   > {
+  /** The mistake that `changeSet` has, and the columns that the repair is limited to. */
+  undo?: UndoneTransaction
+  undoneColumns?: string[]
   source: string
   connection: string
   /** As in the driver's `RestoredInstance`. */
@@ -72,7 +78,9 @@ export function createCopyBackActivities(services: Services) {
         const hasNoRows = ({ name }: { name: string }) => !hasRestoredRows(scope, name)
         const missing = preview.unknown[0] ?? preview.tables.find(hasNoRows)?.name
         if (missing !== undefined) throw notRestoredError(missing)
-        return describeCopyBackPreview(input, preview, scope)
+        const isRisky = preview.isDestructive && input.into === undefined && dependents !== 'only'
+        const fingerprint = isRisky ? await identifyLiveDatabase(services, input, context) : undefined
+        return describeCopyBackPreview(input, preview, { ...scope, fingerprint })
       }),
 
     async copyBack(input: CopyBackInput): Promise<CopyBackResult> {
@@ -88,6 +96,8 @@ export function createCopyBackActivities(services: Services) {
           dependents,
           triggers,
           receipt,
+          mayChangeRows:
+            input.confirm !== undefined && input.confirm === (await identifyLiveDatabase(services, input, context)),
           beforeCommit: context.requireCurrent,
         })
         const changed = copied.tables.filter(
@@ -97,7 +107,9 @@ export function createCopyBackActivities(services: Services) {
         if (changed.length === 0 && !hasObjects) return { source, instance, ...copied }
 
         const repaired = changed.length > 0 ? changed.map(({ target }) => target) : tables
-        const { recoveryPoint, undo, where, revert } = scope
+        const { recoveryPoint, undo, where, undoneColumns, offeredTables = [] } = scope
+        const isUndone =
+          where === undefined && offeredTables.every((name) => copied.tables.some((table) => table.name === name))
         const { walSource } = getTraits(getSourceConfig(services.config, source))
         const warnings = await recordRepair(services, source, {
           from: recoveryPoint,
@@ -105,7 +117,7 @@ export function createCopyBackActivities(services: Services) {
           dataTime: scope.dataTime && new Date(scope.dataTime).toISOString(),
           // A later search of the WAL must propose neither transaction.
           xid: walSource === undefined ? undefined : await readReceiptXid(receipt),
-          undone: undo && where === undefined ? { xid: undo.xid, columns: revert?.columns } : undefined,
+          undone: undo && isUndone ? { ...toUndoneRecord(undo), columns: undoneColumns } : undefined,
         })
         const events = findEventsConfig(services.config, source)
         if (events) warnings.push(...warnOfDerivedTables(events, source, repaired))
@@ -166,11 +178,12 @@ async function openInstance(services: Services, input: CopyBackInput, context: A
       `Cannot copy back from ${instance}: it was loaded as a superuser, so code in the backup may have changed it`,
       { object: instance, next: `restore only the tables, which needs no superuser: ${restoreAgain}` },
     )
-  if (input.into === undefined) requireSameRevert(input, metadata.revert)
+  if (input.into === undefined && !(metadata.undo && isSameColumns(input.revert, metadata.undoneColumns)))
+    requireSameRevert(input, metadata.revert)
   return {
     ...metadata,
-    revert: input.revert && metadata.revert,
-    fingerprint: input.revert && (await identifyLiveDatabase(services, input, context)),
+    // A new table gets the rows of the instance, and needs no changes.
+    ...(input.into !== undefined && metadata.revert && { revert: undefined, changeSet: undefined }),
     restored: metadata.connection,
     live: () => services.liveConnection(source, { credentials }),
     dir: getRowsDir(dir),
@@ -181,14 +194,15 @@ async function openInstance(services: Services, input: CopyBackInput, context: A
   }
 }
 
-/**
- * A request must name the reverted columns, because they decide whether its run asks for a confirmation and takes a
- * safety backup.
- */
-function requireSameRevert({ source, instance, tables, revert }: CopyBackInput, saved: InstanceMetadata['revert']) {
+function isSameColumns(some: string[] | undefined, others: string[] | undefined): boolean {
   const normalize = (names: string[] = []) => JSON.stringify([...new Set(names)].map(parseQualifiedName).sort())
+  return normalize(some) === normalize(others)
+}
+
+/** A repair from dumps changes values only if its request names their columns. */
+function requireSameRevert({ source, instance, tables, revert }: CopyBackInput, saved: InstanceMetadata['revert']) {
   const isSameTable = !saved || tables.every((table) => matchTables(table, [saved.table]).length > 0)
-  if (isSameTable && normalize(revert) === normalize(saved?.columns)) return
+  if (isSameTable && isSameColumns(revert, saved?.columns)) return
   const purpose = saved ? `only to revert ${saved.columns.join(', ')} of ${saved.table}` : 'without --revert'
   throw errors.inputInvalid(`Cannot copy this back from ${instance}: it was restored ${purpose}`, {
     object: instance,
@@ -217,7 +231,16 @@ async function identifyLiveDatabase(services: Services, input: CopyBackInput, co
 interface RestoredInstance
   extends Pick<
     InstanceMetadata,
-    'recoveryPoint' | 'dataTime' | 'where' | 'omittedRows' | 'revert' | 'undo' | 'removedRows' | 'isUntrusted'
+    | 'recoveryPoint'
+    | 'dataTime'
+    | 'where'
+    | 'omittedRows'
+    | 'conditionTables'
+    | 'revert'
+    | 'changeSet'
+    | 'undo'
+    | 'undoneColumns'
+    | 'isUntrusted'
   > {
   source: string
   instance: string
@@ -292,9 +315,21 @@ export async function prepareCopyBack(
     suffix: getTableSuffix(instance),
     signal,
   }
-  const { tables, unknown, samples, restoredTables, conditionTables, ...dependents }: TablesPreview = names
-    ? await previewTables(scope, names)
+  const changeSet = origin.undo && origin.changeSet
+  const preview: TablesPreview = names
+    ? await previewTables(scope, changeSet ? listTablesToPreview(changeSet) : names)
     : { tables: [], unknown: [], samples: [] }
+  const {
+    tables: compared,
+    unknown,
+    samples,
+    restoredTables,
+    conditionTables,
+    isDestructive: _,
+    ...dependents
+  } = preview
+  const undone = changeSet && describeUndo(changeSet, compared)
+  const tables = undone?.tables ?? compared
 
   const offeredTables = listTablesToCopyBack(tables)
   const catalogDigest = await digestInstanceCatalog(connection, signal)
@@ -302,7 +337,7 @@ export async function prepareCopyBack(
   await writeFile(join(dir, METADATA_FILE), JSON.stringify(metadata))
   if (samples.length > 0) await writeSamples(dir, samples)
 
-  const partialTables = Object.keys(origin.omittedRows ?? {})
+  const partialTables = undone?.partialTables ?? Object.keys(origin.omittedRows ?? {})
   const options = formatRevertOptions(revert?.columns)
   return {
     ...dependents,
@@ -315,10 +350,13 @@ export async function prepareCopyBack(
     unknownAfter: origin.undo || !names?.length ? undefined : origin.dataTime,
     samplesDir: samples.length > 0 ? dir : undefined,
     partialTables: partialTables.length > 0 ? partialTables : undefined,
-    notes: revert && [describeRevert(origin.recoveryPoint ?? '', revert)],
-    warnings: toWarnings('not-restored', ...unknown.map(describeUnknownTable)),
+    notes: revert ? [describeRevert(origin.recoveryPoint ?? '', revert), ...describeNewRows(revert)] : undone?.notes,
+    warnings: [...toWarnings('not-restored', ...unknown.map(describeUnknownTable)), ...(undone?.warnings ?? [])],
   }
 }
+
+const describeNewRows = ({ newRows }: { newRows?: number }): string[] =>
+  newRows ? [`The backup lacks ${plural(newRows, 'newer row')}, which may have wrong values too.`] : []
 
 const describeUnknownTable = (name: string) =>
   `the restored database has no table ${name}${/^[a-z0-9_.]*$/.test(name) ? '' : `; write a name with capitals or special characters in double quotes, like --table '"Orders"'`}`

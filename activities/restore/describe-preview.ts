@@ -176,22 +176,26 @@ export function describeCopyBackPreview(
         : []),
     ],
   }
-  if (revert)
+  const action = `Copy ${subject} from ${input.instance} into the live database of ${input.source}`
+  const scope = undo
+    ? `${describeCandidate(undo)}. The changes of other transactions stay.`
+    : `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost. Their number is unknown.`
+  if (!fingerprint)
     return {
       ...preview,
-      action: `Revert ${revert.columns.join(', ')} of ${revert.table} in the live database of ${input.source}`,
-      loss: [describeRevert(recoveryPoint, revert), SAFETY_BACKUP],
-      fingerprint,
-      atRisk: { count: copied[0]?.counts?.restored ?? 0, removed: 0, names: [], isBackedUp: true },
+      action,
+      loss: [scope, 'The copy-back itself removes nothing: it only adds rows, tables and their dependent objects.'],
     }
+
+  const sum = (kind: 'reverted' | 'removed') =>
+    copied.reduce((rows, { rowChanges }) => rows + (rowChanges?.[kind] ?? 0), 0)
   return {
     ...preview,
-    action: `Copy ${subject} from ${input.instance} into the live database of ${input.source}`,
-    loss: [
-      undo
-        ? `${describeCandidate(undo)}. Rows that other transactions deleted stay lost.`
-        : `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost. Their number is unknown.`,
-      'The copy-back itself removes nothing: it only adds rows, tables and their dependent objects.',
-    ],
+    action: revert
+      ? `Revert ${revert.columns.join(', ')} of ${revert.table} in the live database of ${input.source}`
+      : action,
+    loss: [revert ? describeRevert(recoveryPoint, revert) : scope, SAFETY_BACKUP],
+    fingerprint,
+    atRisk: { count: sum('reverted') + sum('removed'), removed: sum('removed'), names: [], isBackedUp: true },
   }
 }

@@ -11,13 +11,13 @@ import { amendError, errors, hasErrorCode } from '../../src/core/errors.ts'
 import type { Manifest } from '../../src/core/records/schemas.ts'
 import type { DriverRestoreOptions } from '../../src/driver-kit/job.ts'
 import { type InPlaceRequest, requireRevertSupport } from '../../src/drivers/source.ts'
-import type { TransactionStates } from '../../src/restore/tables/transaction-losses.ts'
+import { nameTransactions } from '../../src/contract/undo.ts'
 import type { AttemptContext } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { listRelatedTables, prepareCopyBack } from './copy-back.ts'
 import { withAttemptInstance } from './instance-dirs.ts'
 import { recordInstance, recordUnfinishedInstance } from './instance-records.ts'
-import { limitRestoredRows, type RowRequest, saveLaterChanges } from './table-rows.ts'
+import { type CapturedMistake, limitRestoredRows, type RowRequest, saveLaterChanges } from './table-rows.ts'
 import { getTraits } from '../../src/drivers/registry.ts'
 
 /** Requests that a restore replays the WAL after its recovery point, up to a target. */
@@ -39,8 +39,8 @@ export interface NewInstanceInput extends RecoveryPointRef, RowRequest {
   /** The person who requested the restore. */
   owner?: string
   replay?: ReplayRequest
-  /** Set if the recovery point is the state just before a transaction, which is to be undone. */
-  states?: TransactionStates
+  /** Set if the recovery point has the definitions from just before a mistake, which is to be undone. */
+  mistake?: CapturedMistake
 }
 
 /**
@@ -60,7 +60,7 @@ export async function restoreToNewInstance(
     dir: baseDir,
   }: Required<InPlaceRequest> & { context: AttemptContext },
 ): Promise<RestoreReport> {
-  const { source, id, replay, owner, where, revert, states } = input
+  const { source, id, replay, owner, where, revert, mistake } = input
   const { host, signal } = context
   const { tables, into } = requested
   const driver = await services.repositoryDriver(source, host, input.repository)
@@ -68,20 +68,20 @@ export async function restoreToNewInstance(
 
   // A copy-back also needs the tables that lost rows by cascade. The configuration must allow a requested folder.
   const options = { ...requested }
-  const relatedTables =
-    tables && input.relatedTables !== false && !revert
-      ? (states?.related ?? (await listRelatedTables(services, manifest, tables, signal)))
-      : []
+  const needsRelated = tables && !mistake && input.relatedTables !== false && !revert
+  const relatedTables = mistake?.tables.map(({ name }) => name) ?? []
+  if (needsRelated) relatedTables.push(...(await listRelatedTables(services, manifest, tables, signal)))
   if (tables) options.tables = [...tables, ...relatedTables]
   if (into !== undefined && !driver.isIntoName) options.into = await resolveRestorePath(services.config, into)
-  const limit = tables && limitRestoredRows(services, manifest, { ...input, tables, relatedTables }, signal)
+  const limit =
+    tables && !mistake ? limitRestoredRows(services, manifest, { ...input, tables, relatedTables }, signal) : undefined
 
   return withAttemptInstance(context, driver, { dir: baseDir, instance: input.instance }, async ({ dir, instance }) => {
     const onCreated = () => recordUnfinishedInstance(services, context, { source, recoveryPoint: id, dir })
     const to = replay && { timeline: replay.timeline, ...replay.target }
     const request = { dir, onCreated, options, to, promote: replay?.promote ?? true, filterRows: limit?.filterRows }
     const restored = await driver.restore(context, manifest, artifacts, request).catch((error: unknown) => {
-      if (relatedTables.length === 0 || !hasErrorCode(error, 'SPACE_SHORT')) throw error
+      if (mistake || relatedTables.length === 0 || !hasErrorCode(error, 'SPACE_SHORT')) throw error
       throw amendError(error, {
         next: `${error.next}. To skip the tables that refer to the requested ones, add --no-related-tables`,
       })
@@ -96,7 +96,7 @@ export async function restoreToNewInstance(
     const dataTime = replay
       ? ((restored.stoppedEarly ? undefined : replay.target.time) ?? stoppedAt?.time)
       : getRestoredDataTime(manifest, options, restored.stoppedAt?.time)
-    const recoveryPoint = states ? `the state before transaction ${states.candidate.xid}` : id
+    const recoveryPoint = mistake ? `the state before ${nameTransactions(mistake.candidate)}` : id
     const origin = { source, recoveryPoint, dataTime }
     if (compared) context.onProgress({ phase: 'compare the rows' })
     const preview = await prepareCopyBack(services, {
@@ -117,10 +117,11 @@ export async function restoreToNewInstance(
     const destination = target.kind === 'new-instance' && into !== undefined ? connection : undefined
     const recoveredTo =
       stoppedAt?.sequence === undefined ? (stoppedAt?.time ?? stoppedAt?.lsn) : `event ${stoppedAt.sequence}`
-    const named = compared?.length ? preview.tables.flatMap(({ name, lostWith }) => (lostWith ? [] : name)) : undefined
+    const named =
+      compared?.length || mistake ? preview.tables.flatMap(({ name, lostWith }) => (lostWith ? [] : name)) : undefined
     const listed = { source, host, recoveryPoint, owner, destination, recoveredTo, tables: named }
-    const state = states ? recoveryPoint : (dataTime ?? [id, options.sequence])
-    const repair = [state, where, preview.revert?.toSorted(), input.relatedTables !== false]
+    const state = mistake ? recoveryPoint : (dataTime ?? [id, options.sequence])
+    const repair = [state, where, (preview.revert ?? revert)?.toSorted(), input.relatedTables !== false]
     const isPreview = !replay && preview.tables.some(hasPreview)
     const needsServer = input.allRows === true
     if (isPreview && !needsServer) context.onProgress({ phase: 'stop the temporary server' })

@@ -12,9 +12,10 @@ import { quoteWords } from '../../src/postgres/sql/sql-text.ts'
 import { isProposable, readTableHistories } from '../../src/repository/catalog/table-history.ts'
 import { createPointLister } from '../../src/restore/source-repositories.ts'
 import { createLiveRowFilter } from '../../src/restore/tables/diff-backups.ts'
-import { type LossQuery, prepareRevert, searchBackups } from '../../src/restore/tables/search-backups.ts'
-import type { CopyTablesOptions } from '../../src/restore/tables/copy-tables.ts'
-import { saveTransactionLosses, type TransactionStates } from '../../src/restore/tables/transaction-losses.ts'
+import { type LossQuery, prepareRevertedChanges, searchBackups } from '../../src/restore/tables/search-backups.ts'
+import type { UndoCandidate } from '../../src/contract/undo.ts'
+import type { CapturedChanges } from '../../src/restore/changes/captured-changes.ts'
+import { prepareChanges } from '../../src/restore/changes/prepare-changes.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
 import { getSourceRepositories, openRecoveryPoint, type RecoveryPointRef, type Services } from '../runtime/services.ts'
 import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
@@ -23,6 +24,8 @@ import { recordUnfinishedInstance } from './instance-records.ts'
 /** The fields of a request that select rows and values. */
 export type RowRequest = Pick<RestoreInput, 'where' | 'revert' | 'allRows'>
 type TableRequest = RecoveryPointRef & RowRequest & { tables: readonly string[] }
+/** A mistake, and the result of its replay in the folder `dir`. */
+export type CapturedMistake = CapturedChanges & { dir: string; candidate: UndoCandidate }
 interface RunningInstance {
   dir: string
   connection: string
@@ -30,6 +33,9 @@ interface RunningInstance {
 
 /** Returns the folder for the selected keys and values of an instance. The sandboxed server cannot reach it. */
 export const getRowsDir = (dir: string): string => join(dir, 'rows')
+
+/** Limits the size of a result. */
+const MAX_LISTED_TABLES = 20
 
 /** A filter that loads no rows of the requested tables. The tables of extensions are never filtered. */
 const skipAllRows: RowFilter = async () => Readable.from([])
@@ -99,30 +105,31 @@ const toLossQuery = (
 })
 
 /**
- * Saves what changed after the restored state: in the transaction of `states`, or else up to the next backup. Without
- * a next backup, the live table is the second state. Missing rows need a second state only if the repair is limited to
- * one transaction.
+ * Saves the changes to undo: those of `mistake`, or else the values that changed up to the next backup. Without a next
+ * backup, the live table is the second state. Missing rows need no second state.
  */
 export async function saveLaterChanges(
   services: Services,
-  { states, ...request }: TableRequest & { states?: TransactionStates },
+  { mistake, ...request }: TableRequest & { mistake?: CapturedMistake; relatedTables?: boolean },
   restored: Manifest,
   instance: RunningInstance,
   signal: AbortSignal,
-): Promise<Pick<CopyTablesOptions, 'revert' | 'undo' | 'removedRows'>> {
+) {
   const query = toLossQuery(services, request, instance, signal)
-  if (!request.revert) return states ? saveTransactionLosses(query, request.tables, states) : {}
-  if (states) {
-    const revert = await prepareRevert(query, { from: request, to: { id: states.after } })
-    return { revert: { ...revert, xid: states.candidate.xid }, undo: states.candidate }
+  if (mistake) {
+    const { changeSet, changed, named } = await prepareChanges({ ...request, ...query }, mistake)
+    const undo = { ...mistake.candidate, changed: changed.length > 0 ? changed.slice(0, MAX_LISTED_TABLES) : undefined }
+    const undoneColumns = request.revert && changeSet.tables.flatMap((table) => table.changed)
+    return { changeSet, undo, undoneColumns, conditionTables: named }
   }
+  if (!request.revert) return {}
 
   const { points } = await listCandidates(services, request)
   const to = points.find(
     ({ createdAt, counts }) =>
       Date.parse(createdAt) > Date.parse(getHistoryTime(restored)) && counts?.['rows'] !== undefined,
   )
-  return { revert: await prepareRevert(query, { from: request, to }) }
+  return prepareRevertedChanges(query, { from: request, to })
 }
 
 /** Creates the activity that searches the backups of a source. */

@@ -4,16 +4,25 @@ import { basename, join } from 'node:path'
 import { getSourceConfig, selectRepositories } from '../../src/config/lookup.ts'
 import type { RestoreInput } from '../../src/contract/restore-request.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
-import { describeCandidate, formatCommitTime, formatUndoCommand, type UndoCandidate } from '../../src/contract/undo.ts'
+import {
+  describeCandidate,
+  formatCommitTime,
+  formatUndoCommand,
+  nameTransactions,
+  type UndoCandidate,
+} from '../../src/contract/undo.ts'
+import { listTablesToCopyBack } from '../../src/contract/table-preview.ts'
 import { TEMPORARY_REPOSITORY } from '../../src/contract/wal-recovery.ts'
-import { errors } from '../../src/core/errors.ts'
+import { errors, hasErrorCode } from '../../src/core/errors.ts'
+import { formatShortList } from '../../src/core/format.ts'
 import { matchTables } from '../../src/core/points/table-history.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
 import { createMarkedDir, removeMarkedDir } from '../../src/driver-kit/scratch-dir.ts'
 import { readHistory } from '../../src/monitoring/status/read-history.ts'
 import { findUnknownTable, listStoredPoints, unknownTableError } from '../../src/repository/catalog/unknown-tables.ts'
 import { chooseDefaultRoute, warnIfOtherCluster } from '../../src/restore/history/choose-route.ts'
-import { type CommitStates, captureStates } from '../../src/restore/undo/capture-states.ts'
+import type { CapturedChanges } from '../../src/restore/changes/captured-changes.ts'
+import { captureChanges } from '../../src/restore/undo/capture-changes.ts'
 import { type CandidateTrial, chooseCandidate } from '../../src/restore/undo/choose-candidate.ts'
 import {
   describeChoice,
@@ -34,6 +43,7 @@ import { instanceDir, withAttemptInstance } from './instance-dirs.ts'
 import { listInstanceRecords, recordUnfinishedInstance } from './instance-records.ts'
 import { restoreToNewInstance } from './new-instance.ts'
 import { replaceEarlierPreviews } from './replace-previews.ts'
+import type { CapturedMistake } from './table-rows.ts'
 
 /** A table restore without a recovery point. Its temporary directories are named `instance` and one more letter. */
 interface UndoRequest
@@ -127,14 +137,16 @@ async function tryCandidates(
   const preview = async (candidate: UndoCandidate) => {
     if (latest?.lsn === candidate.lsn) return latest.report
     await discard()
-    const states = { ...(await provideStates(services, context, request, found, candidate)), candidate }
-    latest = { lsn: candidate.lsn, report: await restoreStateBefore(services, context, request, states) }
+    const mistake = { ...(await provideChanges(services, context, request, found, candidate)), candidate }
+    latest = { lsn: candidate.lsn, report: await restoreStateBefore(services, context, request, mistake) }
     return latest.report
   }
 
   const tried = request.undo
     ? { fitting: [requireNamed(request, found)], skipped: [] }
-    : await chooseCandidate(found.proposed, request, async (candidate) => toTrial(await preview(candidate)))
+    : await chooseCandidate(found.proposed, request, async (candidate) =>
+        toTrial(await preview(candidate), request.tables),
+      )
   const [chosen, rival] = tried.fitting
   if (chosen && !rival) {
     const notes = describeChoice(request, found, { chosen, skipped: tried.skipped })
@@ -146,11 +158,18 @@ async function tryCandidates(
   return { notes: explainNoChoice(request, found, tried) }
 }
 
-function toTrial(report: RestoreReport | undefined): CandidateTrial {
-  const { tables = [], undo } = report ?? {}
+/** Only the requested tables decide whether a candidate fits. */
+function toTrial(report: RestoreReport | undefined, typedNames: readonly string[]): CandidateTrial {
+  const { undo } = report ?? {}
+  const names = report?.tables?.map(({ name }) => name) ?? []
+  const requested = typedNames.flatMap((typed) => matchTables(typed, names))
+  const tables = report?.tables?.filter(({ name }) => requested.length === 0 || requested.includes(name)) ?? []
   return {
-    isFitting: tables.some(({ isUnchanged }) => !isUnchanged),
-    returningRows: tables.reduce((sum, { counts, lostWith }) => sum + (lostWith ? 0 : (counts?.restored ?? 0)), 0),
+    isFitting: listTablesToCopyBack(tables).length > 0,
+    returningRows: tables.reduce(
+      (sum, { counts, rowChanges }) => sum + (rowChanges?.returned ?? counts?.restored ?? 0),
+      0,
+    ),
     changed: undo?.changed,
   }
 }
@@ -196,32 +215,36 @@ async function withScratchJob<T>(
   })
 }
 
-const STATES_FILE = 'states.json'
-/** The time after its last use for which a worker keeps the states of a transaction. */
-const STATES_EXPIRY = '1h'
+const CHANGES_FILE = 'changes.json'
+/** The time after its last use for which a worker keeps the result of a replay. */
+const CHANGES_EXPIRY = '1h'
 
-/** Returns the states from an earlier preview of the same transaction, or captures them. */
-async function provideStates(
+/** Returns the changes from an earlier preview of the same transactions, or captures them. */
+async function provideChanges(
   services: Services,
   context: AttemptContext,
   request: UndoRequest,
   found: MistakeSearch,
   candidate: UndoCandidate,
-): Promise<CommitStates & { dir: string }> {
-  const { source, tables } = request
-  const withRelated = request.relatedTables !== false
-  const { lsn, time, isPartial } = candidate
-  const names = tables.map((name) => name.replace(/^public\./, '')).sort()
-  const key = hash('sha256', JSON.stringify([source, found.window.systemId, lsn, time, isPartial, names, withRelated]))
+): Promise<CapturedChanges & { dir: string }> {
+  const { source, tables, allRows } = request
+  const { lsn, time, isPartial, undo } = candidate
+  const wholeTables = allRows ? (tables.length > 0 ? tables : candidate.tables.map(({ table }) => table)) : []
+  // The changed tables have their current names.
+  const names = Object.keys(found.liveTables).sort()
+  const key = hash(
+    'sha256',
+    JSON.stringify([source, found.window.systemId, lsn, time, isPartial, undo, wholeTables, names]),
+  )
   const keep = (dir: string) =>
-    recordUnfinishedInstance(services, context, { source, recoveryPoint: key, dir }, STATES_EXPIRY)
+    recordUnfinishedInstance(services, context, { source, recoveryPoint: key, dir }, CHANGES_EXPIRY)
 
   for (const { dir, recoveryPoint, expiresAt = '' } of await listInstanceRecords(services, [context.host])) {
     const isUsable = recoveryPoint === key && Date.parse(expiresAt) > Date.now()
-    const states = isUsable && (await readJson<CommitStates>(join(dir, STATES_FILE)))
-    if (!states) continue
+    const changes = isUsable && (await readJson<CapturedChanges>(join(dir, CHANGES_FILE)))
+    if (!changes) continue
     await keep(dir)
-    return { ...states, dir }
+    return { ...changes, dir }
   }
 
   // The name lacks the ID of the run, whose leftovers are removed when it ends.
@@ -229,41 +252,43 @@ async function provideStates(
   try {
     await createTemporaryRepository(dir)
     await keep(dir)
-    const capture = { found, candidate, tables, withRelated, into: dir }
-    const states = await withScratchJob(services, context, request, 'w', (job) => captureStates(job, capture))
-    await writeDurably(join(dir, STATES_FILE), JSON.stringify(states))
+    const capture = { found, transactions: await found.listTransactions(candidate), wholeTables, into: dir }
+    const changes = await withScratchJob(services, context, request, 'w', (job) => captureChanges(job, capture))
+    await writeDurably(join(dir, CHANGES_FILE), JSON.stringify(changes))
     await keep(dir)
-    return { ...states, dir }
+    return { ...changes, dir }
   } catch (error) {
     await removeMarkedDir(dir)
     throw error
   }
 }
 
-/** Returns undefined if a requested table did not exist before a proposed transaction. */
+/**
+ * Restores the definitions from before a mistake, and previews its repair. Returns undefined for a proposed candidate
+ * that has changed no rows, or precedes a requested table.
+ */
 async function restoreStateBefore(
   services: Services,
   context: AttemptContext,
   { undo: named, jobs, ...request }: UndoRequest,
-  states: CommitStates & { dir: string; candidate: UndoCandidate },
+  mistake: CapturedMistake,
 ): Promise<RestoreReport | undefined> {
-  const { source, tables, instance, revert } = request
-  const { candidate, unknown } = states
-  if (unknown.length > 0 && named === undefined) return undefined
-  if (unknown.length > 0)
-    throw errors.notFound(
-      `Before transaction ${named}, ${source} had no table ${unknown[0]} whose rows are in the WAL`,
-      {
-        object: unknown[0],
-        next: 'use the name that it had then. For an unlogged table, leave out --undo',
-      },
-    )
+  const { source, tables, instance } = request
+  const { candidate, definitions } = mistake
+  if (mistake.tables.length === 0 && named === undefined) return undefined
+  if (mistake.tables.length === 0)
+    throw errors.notFound(`No row of a table that ${source} had before was changed by ${nameTransactions(candidate)}`, {
+      object: named?.join(', '),
+      next:
+        definitions.length > 0
+          ? `undo these changes by hand: ${formatShortList(definitions)}`
+          : `choose another from holdfast point history ${source}`,
+    })
 
-  const point = { source, id: states.before, repository: TEMPORARY_REPOSITORY + basename(states.dir) }
-  const allRows = request.allRows || (candidate.ddl !== undefined && !revert) || undefined
-  const report = await restoreToNewInstance(
+  const point = { source, id: mistake.before, repository: TEMPORARY_REPOSITORY + basename(mistake.dir) }
+  const restored = restoreToNewInstance(
     services,
-    { ...request, ...point, allRows, states },
+    { ...request, ...point, mistake },
     {
       ...(await openRecoveryPoint(services, point, context.signal)),
       context,
@@ -271,5 +296,8 @@ async function restoreStateBefore(
       dir: instanceDir(services, source, instance),
     },
   )
-  return { ...report, warnings: [...states.warnings, ...(report.warnings ?? [])] }
+  const report = await restored.catch((error: unknown) => {
+    if (named !== undefined || !hasErrorCode(error, 'NOT_FOUND')) throw error
+  })
+  return report ? { ...report, warnings: [...mistake.warnings, ...(report.warnings ?? [])] } : undefined
 }

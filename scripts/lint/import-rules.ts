@@ -42,7 +42,7 @@ const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'moni
 const DUMP_DRIVER = 'src/drivers/postgres-logical'
 
 /** These folders work on restored data whose result is trusted, so they get their sessions from restore-sessions.ts. */
-const RESTORED_DATA_FOLDERS = ['tables', 'undo', 'wal'].map((name) => `src/restore/${name}`)
+const RESTORED_DATA_FOLDERS = ['changes', 'tables', 'undo', 'wal'].map((name) => `src/restore/${name}`)
 /** This file probes only the live server. */
 const LIVE_PROBE = 'src/restore/wal/plan-replay.ts'
 const SESSION_OPENER = 'src/postgres/connection/client.ts'

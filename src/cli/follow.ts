@@ -2,6 +2,7 @@
  * Starts a run and shows its progress until it ends. Ctrl-C stops only the display, except at the prompt for a
  * confirmation.
  */
+import { readSamples } from '../restore/tables/sample-file.ts'
 import { setTimeout as delay } from 'node:timers/promises'
 import { ServiceError, type WorkflowExecutionDescription, type WorkflowHandle } from '@temporalio/client'
 import { readConfigSummary } from '../config/temporal-endpoint.ts'
@@ -77,7 +78,8 @@ export async function runAndPrint<T extends WorkflowType>(
     )
     return undefined
   }
-  const result = await runWorkflow(context, type, input)
+  const finished = await runWorkflow(context, type, input)
+  const result = type === 'copyBack' ? { ...finished, samples: await readSamples(finished) } : finished
   context.output.result(result, format ? format(result) : formatWorkflowResult(type, result))
   return result
 }

@@ -34,15 +34,8 @@ export function listNextWorkflows<T extends WorkflowType>(type: T, result: Workf
 }
 
 function listAfterRestore(report: RestoreReport | RecoveryReport): Candidates {
-  const { source, instance, host, revert, dependents, undo, expiresAt, destination, isServerStopped } = report
+  const { source, instance, host, revert, dependents, expiresAt, destination, isServerStopped } = report
   const tables = listTablesToCopyBack(report.tables)
-  const reverts = (undo?.changed ?? []).map(
-    ({ table, columns }): NextWorkflow => ({
-      description: `Prepare to put the old values of ${table} back`,
-      workflowType: 'restore',
-      input: { source, tables: [table], revert: columns, undo: String(undo?.xid) },
-    }),
-  )
   return [
     // One run covers all tables, so that they are copied in one transaction.
     tables.length > 0 && {
@@ -50,7 +43,6 @@ function listAfterRestore(report: RestoreReport | RecoveryReport): Candidates {
       workflowType: 'copyBack',
       input: { source, instance, host, tables, ...(dependents ? { dependents: 'with' } : { revert }) },
     },
-    ...reverts,
     (expiresAt !== undefined || isServerStopped) &&
       !destination && {
         description: isServerStopped

@@ -201,6 +201,12 @@ export interface RestoredTable {
    * and the rows that it leaves alone because they were `edited` since. Absent if the rows were not compared.
    */
   counts?: { lost: number; restored: number; edited: number }
+  /** Replaces `counts` if changes are undone row by row. */
+  rowChanges?: RowChanges
+  /** True if the table only got inserts, and stays as it is unless the user names it. */
+  isLeftOut?: true
+  /** True if no foreign key connects the table to the others of the repair. */
+  isUnconnected?: true
   /** Sentences about a copy-back of this table, besides its counts. */
   changes?: string[]
   /** The triggers of the live table that a copy-back would fire. */
@@ -211,13 +217,17 @@ export interface RestoredTable {
   lostWith?: string
 }
 
+/** The rows that return, get old values back or are removed, and those with a conflict. A row can be in two numbers. */
+export type RowChanges = Record<'returned' | 'reverted' | 'removed' | 'conflicts', number>
+
 export interface CopiedTable {
   name: string
   /** The live table that received the rows. */
   target: string
-  method: 'recreate' | 'merge' | 'new table' | 'revert'
-  /** Number of inserted or reverted rows. */
+  method: 'recreate' | 'merge' | 'new table' | 'undo'
+  /** The number of written or removed rows. */
   rows: number
+  rowChanges?: RowChanges
 }
 
 /** The result of copying tables from a restored instance into the live database. */
@@ -239,7 +249,11 @@ export interface CopyBackResult extends LostDependents {
   isInstanceRemoved?: true
   /** As in the report of the restore. */
   unknownAfter?: string
-  /** The ID of the backup before a revert. */
+  /** The folder on the worker that lists the conflicts. */
+  samplesDir?: string
+  /** True if nothing was done, because live rows would change. The workflow never returns this. */
+  needsConfirmation?: true
+  /** The ID of the backup before live rows were changed or removed. */
   safetyBackup?: string
   /** The ID of the backup after the repair. Absent if it failed or still runs. */
   closingBackup?: string

@@ -19,7 +19,7 @@ import type {
   VerificationResult,
   WorkflowResults,
 } from '../contract/results.ts'
-import { formatColumns, formatLocalTime, formatShortList, plural, printable } from '../core/format.ts'
+import { formatColumns, formatLocalTime, formatShortList, plural } from '../core/format.ts'
 import { formatMeasurement, type RecoveryMeasurement } from '../core/measurement.ts'
 import { omissionLines } from '../core/points/omissions.ts'
 import { formatConnectCommand, formatCopyBackCommand, formatRevertOptions } from '../core/shell.ts'
@@ -32,10 +32,11 @@ import {
   listPreviewRemarks,
   listPreviewTriggers,
   listTablesToCopyBack,
+  nameSample,
   type SampleRows,
   tabulatePreview,
 } from '../contract/table-preview.ts'
-import { describeCandidate, formatUndoCommand } from '../contract/undo.ts'
+import { describeCandidate } from '../contract/undo.ts'
 import { formatRepositoryCheck } from '../contract/repository-check.ts'
 import {
   describeBackup,
@@ -204,29 +205,41 @@ function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: Sa
   const offered = listTablesToCopyBack(tables)
   const options = dependents ? ['--with-dependents'] : formatRevertOptions(revert)
   const triggers = listPreviewTriggers(tables).join(', ')
-  const hasEdits = !revert && (undo ? undo.updated > 0 : tables.some(({ counts }) => counts?.edited))
-  const reverts =
-    undo?.changed?.map(({ table, columns }) => formatUndoCommand({ source, tables: [table], revert: columns }, undo)) ??
-    []
-  const nothing = hasEdits
-    ? 'no requested row is missing. To put the old values of edited rows back, add --revert COLUMN'
-    : `nothing to copy back: no requested ${revert ? 'value can be reverted' : undo ? 'row that the transaction deleted is missing' : 'row differs from the live table'}`
+  const nothing =
+    revert || undo
+      ? 'nothing to copy back: no requested change is left to undo'
+      : tables.some(({ counts }) => counts?.edited)
+        ? 'no requested row is missing. To put the old values of edited rows back, add --revert COLUMN'
+        : 'nothing to copy back: no requested row differs from the live table'
   return [
     ...formatColumns(tabulatePreview(tables, report)),
     ...describeUnknownRows(report, offered.length === 0),
     ...listPreviewRemarks(tables),
     triggers ? `These triggers fire, unless you add --no-triggers: ${triggers}` : undefined,
     ...formatDependents(report),
-    ...samples.flatMap(({ table, columns, rows }) => [
-      '',
-      `sample of ${printable(table)}:`,
-      ...formatColumns([columns, ...rows]).map((line) => `  ${line}`),
-    ]),
+    ...formatSamples(samples),
     '',
-    offered.length + reverts.length > 0 ? 'the live database was not changed' : nothing,
-    ...reverts.map((command) => `to put the old values back: ${command}`),
+    offered.length > 0 ? 'the live database was not changed' : nothing,
     offered.length > 0 ? `to copy back: ${formatCopyBackCommand(source, instance, offered, ...options)}` : undefined,
   ]
+}
+
+const MAX_SAMPLES = 3
+const MAX_CONFLICT_LINES = 20
+
+/** Formats the conflicts of all tables, and the first samples. */
+function formatSamples(all: readonly SampleRows[]): string[] {
+  const { conflicts = [], samples = [] } = Object.groupBy(all, ({ kind }) => (kind === 'conflicts' ? kind : 'samples'))
+  return [...samples.slice(0, MAX_SAMPLES), ...conflicts].flatMap((sample) => {
+    const { columns, rows, file } = sample
+    const more = `the list continues ${file ? `in ${file}` : 'in the output of --json, and on the page of this run'}`
+    const lines = formatColumns([columns, ...rows.slice(0, MAX_CONFLICT_LINES)])
+    return [
+      '',
+      `${nameSample(sample)}:`,
+      ...[...lines, ...(rows.length > MAX_CONFLICT_LINES ? [more] : [])].map((line) => `  ${line}`),
+    ]
+  })
 }
 
 const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): string[] =>
@@ -238,13 +251,14 @@ const formatDependents = ({ dependents = [], dependentsSql }: LostDependents): s
       ]
 
 /** Formats the result of copying restored tables into the live database. */
-export function formatCopyBackResult(result: CopyBackResult): Lines {
+export function formatCopyBackResult(result: CopyBackResult & { samples?: SampleRows[] }): Lines {
   const { source, instance, tables, relatedTables, dependents, warnings } = result
   const names = tables.map(({ name }) => name)
   return [
     ...describeCopiedObjects(result),
     ...describeUnknownRows(result),
     ...formatWarnings(warnings),
+    ...(result.samples ? [...formatSamples(result.samples), ''] : []),
     result.safetyBackup && `safety backup ${result.safetyBackup}`,
     formatClosingBackup(result),
     ...(result.notes ?? []),

@@ -9,6 +9,7 @@ import type {
   CopyBackResult,
   RecoveryReport,
   RestoreReport,
+  RowChanges,
   WorkflowResults,
 } from '../contract/results.ts'
 import type { RunCompletion } from '../contract/updates-and-signals.ts'
@@ -251,10 +252,19 @@ function describeDestination({ target, database, server }: RestoreReport): strin
   return target === 'in-place' ? 'in place' : 'to a new instance'
 }
 
+function describeRowChanges(table: string, { returned, reverted, removed }: RowChanges): string {
+  const parts = [
+    returned > 0 && `inserted ${plural(returned, 'missing row')} into`,
+    reverted > 0 && `reverted ${plural(reverted, 'row')} of`,
+    removed > 0 && `removed ${plural(removed, 'row')} from`,
+  ]
+  return parts.flatMap((part) => (part ? `${part} ${table}` : [])).join(', ') || `changed no row of ${table}`
+}
+
 /** Returns one line for each table that a copy-back wrote and each dependent object that it created. */
 export const describeCopiedObjects = ({ tables, largeObjects, createdDependents = [] }: CopyBackResult): string[] => [
-  ...tables.map(({ method, target, rows }) => {
-    if (method === 'revert') return `reverted ${plural(rows, 'row')} of ${target}`
+  ...tables.map(({ method, target, rows, rowChanges }) => {
+    if (rowChanges) return describeRowChanges(target, rowChanges)
     return method === 'merge'
       ? `inserted ${plural(rows, 'missing row')} into ${target}`
       : `created ${target} with ${plural(rows, 'row')}`

@@ -281,10 +281,18 @@ export const runResponse = z
     origin: z.object({ startedBy: text, reason: text, schedule: text, parent: text }).partial().optional(),
     result: z.unknown().optional().describe('the result of the workflow, which depends on its type'),
     samples: z
-      .array(z.object({ table: text, columns: z.array(text), rows: z.array(z.array(text)) }))
+      .array(
+        z.object({
+          table: text,
+          columns: z.array(text),
+          rows: z.array(z.array(text)),
+          kind: z.enum(['removed', 'conflicts']).optional(),
+          file: text.optional(),
+        }),
+      )
       .optional()
       .describe(
-        'sample rows of a table restore; only for an admin, and only if the server can read the disk of the worker',
+        'sample rows and conflicts of a repair; only for an admin, and only if the server can read the disk of the worker',
       ),
     failure: runFailure.optional(),
     lastAttempt: z

@@ -31,7 +31,7 @@ export async function mistake(before: string, after: string): Promise<void> {
 
 export const newReceipt = (): string => join(cluster.socketDir, randomUUID())
 
-const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyTablesOptions => ({
+export const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {}): CopyTablesOptions => ({
   ...{
     restored: cluster.connection('copy'),
     live: async () => cluster.connection('live'),
@@ -55,7 +55,8 @@ export const previewWith = (name: string, more?: Partial<CopyTablesOptions>) =>
 /** Returns the preview of one table as text: the counts, the remarks and the triggers. */
 export async function preview(name: string, more?: Partial<CopyTablesOptions>) {
   const [table] = (await previewWith(name, more)).tables
-  const { counts, changes = [], triggers = [] } = table ?? {}
+  const { counts, rowChanges, changes = [], triggers = [] } = table ?? {}
   const numbers = counts ? [`${counts.restored} of ${counts.lost} come back, ${counts.edited} edited`] : []
+  if (rowChanges) numbers.push(`${rowChanges.reverted} change back, ${rowChanges.conflicts} in conflict`)
   return table && [...numbers, ...changes, ...triggers.map((trigger) => `fires ${trigger}`)].join('\n')
 }

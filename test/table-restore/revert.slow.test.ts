@@ -1,7 +1,7 @@
 /** Tests that a revert changes only the values that a mistake changed, and that nobody has edited since. */
 import { expect, it, onTestFinished } from 'vitest'
 import { withRestoredSession } from '../../src/postgres/restore/restore-sessions.ts'
-import { resolveRevertedColumns, saveRevert } from '../../src/restore/tables/revert.ts'
+import { resolveRevertedColumns, saveRevert, toChangeSet } from '../../src/restore/tables/revert.ts'
 import { findTable, type TableInfo } from '../../src/restore/tables/table-info.ts'
 import { cluster, copyBack, live, mistake, newReceipt, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
@@ -13,9 +13,11 @@ async function makeMistake(setup: string, assignments: string, columns: string[]
   await mistake(setup, `update t set ${assignments}`)
   await cluster.query(`create table wrong as table t; update wrong set ${assignments}`, 'copy')
   return withRestoredSession(cluster.connection('copy'), new AbortController().signal, async (restored) => {
-    const names = await resolveRevertedColumns(restored, (await findTable(restored, 't')) as TableInfo, columns)
+    const table = (await findTable(restored, 't')) as TableInfo
+    const names = await resolveRevertedColumns(restored, table, columns)
     const path = await saveRevert(restored, names, { before: 'public.t t', after: 'public.wrong t' }, newReceipt())
-    return { revert: { ...names, path, table: 'public.t' } }
+    const revert = { ...names, path, table: 'public.t' }
+    return { revert, changeSet: await toChangeSet(restored, table, revert, newReceipt()), mayChangeRows: true }
   })
 }
 
@@ -28,9 +30,14 @@ it('keeps later edits, deletions and insertions, column by column, and changes n
   await live(
     `update t set content = 'edited' where id = 2; delete from t where id = 4; insert into t values (6, 'x', 0)`,
   )
-  expect(await preview('t', options)).toBe('3 of 4 come back, 1 edited')
+  expect(await preview('t', options)).toMatch(
+    /^3 change back, 2 in conflict\n.*1 row: deleted since; 1 row: edited since/,
+  )
   for (const rows of [3, 0])
-    expect(await copyBack('t', options)).toMatchObject({ tables: [{ method: 'revert', rows }], warnings: [] })
+    expect(await copyBack('t', options)).toMatchObject({
+      tables: [{ method: 'undo', rows }],
+      warnings: [{ id: 'conflicts' }],
+    })
   expect(await listRows()).toEqual(['(1,a,1)', '(2,edited,2)', '(3,,3)', '(5,x,0)', '(6,x,0)'])
 })
 
@@ -44,8 +51,8 @@ it('writes nothing while a row is locked, and then keeps the edit of that transa
 
   await writer.query('commit')
   expect(await copyBack('t', options)).toMatchObject({
-    tables: [{ rows: 3 }],
-    notes: [expect.stringMatching(/^1 row /)],
+    tables: [{ rowChanges: { reverted: 3, conflicts: 1 } }],
+    warnings: [{ id: 'conflicts' }],
   })
 })
 
@@ -81,16 +88,20 @@ it('refuses a column that is referenced only in the live database', async () => 
 })
 
 it.each(['postgres', 'app'])(
-  'writes nothing if a trigger changes a reverted value, unless %s turns triggers off',
+  'sets a reverted value again as %s if a trigger has changed it, and writes nothing if that fails',
   async (user) => {
-    const { revert } = await makeMistake(RECORDS, `content = 'x'`, ['content'])
+    const saved = await makeMistake(RECORDS, `content = 'x'`, ['content'])
     await live(`alter role app login;
     create function shout() returns trigger language plpgsql as 'begin new.content = upper(new.content); return new; end';
     create trigger shout before update on t for each row execute function shout()`)
-    const options = { revert, live: async () => `${cluster.connection('live')} user=${user}` }
+    const options = { ...saved, live: async () => `${cluster.connection('live')} user=${user}` }
     expect(await preview('t', options)).toMatch(/fires shout$/)
-    await expect(copyBack('t', options)).rejects.toMatchObject({ next: expect.stringContaining('--no-triggers') })
-    await copyBack('t', { ...options, triggers: false })
+    await live('alter table t enable always trigger shout')
+    await expect(copyBack('t', options)).rejects.toThrow('would be missing or differ')
+    expect(await values('select distinct content from t')).toEqual(['x'])
+
+    await live('alter table t enable trigger shout')
+    await copyBack('t', options)
     expect((await listRows())[0]).toBe('(1,a,1)')
   },
 )

@@ -50,7 +50,7 @@ export function addInstanceCommands(program: CliCommand): void {
     )
     .option('--no-triggers', 'skip triggers; a superuser also skips foreign key checks')
     .option(...CREDENTIALS_OPTION)
-    .option('--yes', 'do not show a preview and ask; --revert needs --confirm instead')
+    .option('--yes', 'do not show a preview and ask; changing or removing live rows needs --confirm instead')
     .option(...CONFIRM_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())

@@ -1,7 +1,4 @@
-/**
- * Decides whether a restored table is recreated, merged or written to a new table. No strategy changes or deletes a
- * live row.
- */
+/** Decides whether a restored table is recreated, merged or written to a new table. */
 import { errors } from '../../core/errors.ts'
 import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { type Client, queryColumn, queryRow } from '../../postgres/restore/session-queries.ts'
@@ -42,13 +39,13 @@ export interface NewTableNaming {
 
 /**
  * Chooses the strategy for one table. Without a key, an updated row looks like a missing one. Such a table is therefore
- * merged only with `allowsNoKey`, which says that a condition, a foreign key or the WAL selects the rows, or that
- * the live table is empty. `obstacle` is a further reason not to merge.
+ * merged only with `allowsNoKey`, which says that a condition or a foreign key selects the rows, or that the live table
+ * is empty.
  */
 export async function planTableRestore(
   live: Client,
   table: TableInfo,
-  { into, suffix, allowsNoKey, obstacle }: NewTableNaming & { allowsNoKey?: boolean; obstacle?: string },
+  { into, suffix, allowsNoKey }: NewTableNaming & { allowsNoKey?: boolean },
 ): Promise<TableRestorePlan> {
   if (into !== undefined) return { way: 'new table', table, target: await qualifyTableName(live, table, into) }
   const existing = await findTable(live, table.name)
@@ -57,20 +54,21 @@ export async function planTableRestore(
   const key =
     table.keys.find((columns) => existing.keys.some((other) => other.join() === columns.join())) ??
     (allowsNoKey && isCountable ? [] : undefined)
-  let reason = key ? (findMergeProblem(table, existing) ?? obstacle) : 'the table has no unique key to match rows by'
+  let reason = key ? findMergeProblem(table, existing) : 'the table has no unique key to match rows by'
   // COPY cannot read a generated column.
   const isKeyGenerated = existing.columns.some(({ name, isGenerated }) => isGenerated && key?.includes(name))
   if (isKeyGenerated && (await queryColumn(live, PARTS_WITH_USER_CODE_SQL, existing.tree)).length > 0)
     reason = 'its key is a generated column, and a query on the live table may run user-defined code'
   if (key && reason === undefined) return { way: 'merge', table, target: table.name, existing, key }
-  const [name] = await queryColumn(
-    live,
-    'select quote_ident($1)',
-    appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`),
-  )
-  const lacksOnlyKey = !key && isCountable && (findMergeProblem(table, existing) ?? obstacle) === undefined
-  const advice = lacksOnlyKey ? COUNTING_HINT : undefined
-  return { way: 'new table', table, target: `${table.schema}.${name}`, reason, advice }
+  const lacksOnlyKey = !key && isCountable && findMergeProblem(table, existing) === undefined
+  return { ...(await planSideTable(live, table, suffix, reason)), advice: lacksOnlyKey ? COUNTING_HINT : undefined }
+}
+
+/** Plans a new table next to a live table that cannot take the rows, for this reason. */
+export async function planSideTable(live: Client, table: TableInfo, suffix: string, reason: string | undefined) {
+  const bareName = appendIdentifierSuffix(table.bareName, `_recovered_${suffix}`)
+  const [name] = await queryColumn(live, 'select quote_ident($1)', bareName)
+  return { way: 'new table' as const, table, target: `${table.schema}.${name}`, reason }
 }
 
 /**

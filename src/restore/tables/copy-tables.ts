@@ -8,16 +8,19 @@ import { formatRestoreLoginHint } from '../../core/shell.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { type Client, queryValue } from '../../postgres/restore/session-queries.ts'
 import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts'
+import { findChanges, includesTree, isDestructive } from '../changes/change-set.ts'
+import { planChangedTable } from '../changes/plan-repair.ts'
+import { describeRemainder, planRepair } from '../changes/stage-repair.ts'
 import { analyzeTables } from './analyze.ts'
 import { requireSameCatalog } from './catalog-digest.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
 import { buildTableDdl } from './ddl.ts'
-import { INTO_HINT, type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
+import { INTO_HINT, type MergePlan, type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
 import { createDependents } from './create-dependents.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { planLargeObjects } from './find-large-objects.ts'
 import { findOrphanedRows } from './referrers.ts'
-import { planRevert, type SavedRevert, selectRevertedRows } from './revert.ts'
+import type { SavedRevert } from './revert.ts'
 import {
   createEmptySelection,
   getRenumbering,
@@ -55,15 +58,18 @@ export interface CopyTablesOptions extends TableRestoreScope, NewTableNaming, Tr
    * copied.
    */
   dependents?: 'with' | 'only'
-  /** If set, puts old values back instead of inserting rows. */
+  /** Set if `changeSet` comes from two dumps. */
   revert?: SavedRevert
+  /** True if the user has confirmed the copy-back, and a safety backup exists. */
+  mayChangeRows?: boolean
   /** The result of `digestInstanceCatalog` right after the restore. */
   catalogDigest?: string
 }
 
 /**
  * Copies the rows of all given tables into the live database in one transaction. A retry after a commit does not insert
- * them again. The result has a warning if related rows or dependent objects are still lost.
+ * them again. The result has a warning if related rows or dependent objects are still lost. If live rows would
+ * be changed or removed without `mayChangeRows`, it does nothing, and has `needsConfirmation`.
  *
  * @throws NOT_FOUND if a table was not restored.
  * @throws SOURCE_LOCKED if a lock is unavailable or an earlier attempt is still running.
@@ -83,6 +89,7 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
     options.dependents === 'only' ? { tables: [], warnings: [] } : await findCommittedResult(live, options.receipt)
   const copied: CopiedTables =
     committed ?? (await planAndWrite(sessions, tables, options).catch((error) => rethrowDatabaseError(error, options)))
+  if (copied.needsConfirmation) return copied
   const recreated = tables.filter(({ name }) =>
     copied.tables.some((result) => result.name === name && result.method === 'recreate'),
   )
@@ -91,7 +98,7 @@ async function copyTables(sessions: TableRestoreSessions, options: CopyTablesOpt
     copied.warnings.push(...toWarnings('restored-differently', ...failures))
   }
   const filled = copied.tables
-    .filter(({ method, rows }) => rows > 0 || (method !== 'merge' && method !== 'revert'))
+    .filter(({ method, rows }) => rows > 0 || (method !== 'merge' && method !== 'undo'))
     .map(({ target }) => target)
   // ANALYZE includes the partitions of a table, but before PostgreSQL 18 not its inheritance children.
   const children = recreated.flatMap(({ isPartitioned, tree }) => (isPartitioned ? [] : tree))
@@ -138,7 +145,8 @@ async function resolveTables(restored: Client, options: CopyTablesOptions): Prom
     if (!table || !hasRestoredRows(options, table.name)) throw notRestoredError(name)
     found.set(table.name, table)
   }
-  for (const { tree } of [...found.values()]) for (const part of tree.slice(1)) found.delete(part)
+  for (const table of [...found.values()])
+    if (includesTree(options.changeSet, table)) for (const part of table.tree.slice(1)) found.delete(part)
   const take = (name: string): TableInfo[] => {
     const table = found.get(name)
     found.delete(name)
@@ -147,47 +155,38 @@ async function resolveTables(restored: Client, options: CopyTablesOptions): Prom
   return [...found.keys()].flatMap(take)
 }
 
-async function planAndWrite(sessions: TableRestoreSessions, tables: readonly TableInfo[], options: CopyTablesOptions) {
+async function planAndWrite(
+  sessions: TableRestoreSessions,
+  tables: readonly TableInfo[],
+  options: CopyTablesOptions,
+): Promise<CopiedTables> {
   const { live } = sessions
-  const { triggers, revert, into } = options
+  const { triggers, changeSet, into } = options
   const isSuperuser = (await queryValue(live, 'show is_superuser')) === 'on'
 
   // The related rows are found through the missing rows, so the selection must precede the copy.
-  const selection = revert || into !== undefined ? createEmptySelection() : await selectRows(options, tables)
+  const selection = changeSet || into !== undefined ? createEmptySelection() : await selectRows(options, tables)
+  const plans = await Array.fromAsync(tables, (table) => planTable(sessions, options, selection, table))
+  const undone = plans.filter((plan): plan is MergePlan => changeSet !== undefined && plan.way === 'merge')
+  if (!options.mayChangeRows && undone.some(({ target }) => isDestructive(changeSet && findChanges(changeSet, target))))
+    return { tables: [], warnings: [], needsConfirmation: true }
+
   const planned: (Omit<PreparedTable, 'rows'> & { selections: RowsToCopy[] })[] = []
-  for (const table of tables) {
-    const plan = revert
-      ? await planRevert(live, table, revert)
-      : await withoutViolatedTypes(sessions, await planSelectedTable(sessions, options, selection, table))
-    await requireOwnerPrivileges(live, plan)
-    if (!triggers && plan.way === 'merge' && plan.existing.hasReplicaTriggers)
-      throw errors.sourceUnfit(
-        `Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`,
-        {
-          object: table.name,
-          next: `omit --no-triggers. ${INTO_HINT}`,
-        },
-      )
+  for (const plan of plans.filter((plan) => !changeSet || plan.way !== 'merge')) {
     const ddl = await buildTableDdl(sessions, plan, options)
-    const selections =
-      revert && plan.way === 'merge'
-        ? [await selectRevertedRows(sessions, plan, revert)]
-        : await selectRowsToCopy(sessions, options, selection, plan)
-    const warnings = [...ddl.warnings, ...toWarnings('not-restored', getRenumbering(selection, table).excluded)]
+    const selections = await selectRowsToCopy(sessions, options, selection, plan)
+    const warnings = [...ddl.warnings, ...toWarnings('not-restored', getRenumbering(selection, plan.table).excluded)]
     const from = selections[0]?.from
-    if (from && !revert && plan.way !== 'new table') await requireFittingTypes(sessions, plan, from)
-    if (from && plan.way === 'recreate') warnings.push(...(await findOrphanedRows(sessions, table, from)))
+    if (from && plan.way !== 'new table') await requireFittingTypes(sessions, plan, from)
+    if (from && plan.way === 'recreate') warnings.push(...(await findOrphanedRows(sessions, plan.table, from)))
     planned.push({ plan, ...ddl, warnings, selections })
   }
-  const allRows = planned.flatMap(({ selections }) => selections)
+  const changes = changeSet && (await planRepair(sessions, { ...options, changeSet }, undone))
+  const allRows = [...planned.flatMap(({ selections }) => selections), ...(changes?.rows ?? [])]
   const largeObjects = await planLargeObjects(
     sessions,
     allRows.flatMap(({ written }) => written),
-    await findUnlinkedObjects(
-      sessions,
-      options,
-      planned.map(({ plan }) => plan),
-    ),
+    await findUnlinkedObjects(sessions, options, plans),
   )
   const createsObjects = largeObjects.missing.length > 0 || planned.some(({ plan }) => plan.way !== 'merge')
   if (createsObjects) await requireSameCatalog(sessions.restored, options, tables)
@@ -199,21 +198,35 @@ async function planAndWrite(sessions: TableRestoreSessions, tables: readonly Tab
     !isSuperuser && !triggers && (await live.query(NO_EVENT_TRIGGERS).then(() => false, isPermissionDenied))
   const all: PreparedTable[] = []
   for (const { selections, ...table } of planned)
-    all.push({
-      ...table,
-      rows: await Array.fromAsync(selections, (rows) => rows.stage?.() ?? stageRows(sessions, rows)),
-    })
-  if (!revert) for (const { plan, warnings } of all) warnings.push(...(await advanceSequences(sessions, plan)))
+    all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
+  for (const { plan, warnings } of all) warnings.push(...(await advanceSequences(sessions, plan)))
+  const { repair, warnings = [] } = (await changes?.stage()) ?? {}
 
   const hasRows = all.some(({ rows }) => rows.some(({ count }) => count > 0))
-  const losses = hasRows ? listRemainingLosses(selection, tables) : { warnings: [] }
-  return writeTables(sessions, all, {
-    ...options,
-    isSuperuser,
-    altersTriggers,
-    losses,
-    largeObjects,
-    event: revert ? 'update' : 'insert',
+  const losses =
+    changeSet && into === undefined
+      ? describeRemainder(changeSet, tables, warnings)
+      : listRemainingLosses(hasRows ? selection : createEmptySelection(), tables)
+  return writeTables(sessions, all, { ...options, isSuperuser, altersTriggers, losses, largeObjects, repair })
+}
+
+/** Chooses the strategy for one table, and checks that the session can follow it. */
+async function planTable(
+  sessions: TableRestoreSessions,
+  options: CopyTablesOptions,
+  selection: RowSelection,
+  table: TableInfo,
+) {
+  const { changeSet, triggers } = options
+  const chosen = changeSet
+    ? await planChangedTable(sessions.live, table, { ...options, changeSet })
+    : await planSelectedTable(sessions, options, selection, table)
+  const plan = await withoutViolatedTypes(sessions, chosen)
+  await requireOwnerPrivileges(sessions.live, plan)
+  if (triggers || plan.way !== 'merge' || !plan.existing.hasReplicaTriggers) return plan
+  throw errors.sourceUnfit(`Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
+    object: table.name,
+    next: `omit --no-triggers. ${INTO_HINT}`,
   })
 }
 
@@ -242,10 +255,10 @@ const HINTS_BY_SQLSTATE: Record<string, string> = {
   '42501': `grant the missing privilege to the table's owner. If a superuser is required, ${formatRestoreLoginHint('a superuser')}`,
 }
 
-const REVERT_CONSTRAINT_HINT =
+const OLD_VALUES_HINT =
   'some old values violate that constraint now. Remove the conflict, or restore again with a --where that excludes them'
 
-function rethrowDatabaseError(error: unknown, { tables, revert }: CopyTablesOptions): never {
+function rethrowDatabaseError(error: unknown, { tables, changeSet }: CopyTablesOptions): never {
   // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
   if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
   const { code = '' } = error
@@ -254,7 +267,7 @@ function rethrowDatabaseError(error: unknown, { tables, revert }: CopyTablesOpti
   const reason = code.startsWith('22') ? messageOf(error).replace(/".*"/s, '"…"') : messageOf(error)
   const message = `Cannot copy ${object} back, and no row was written: ${reason}`
   if (['55P03', '40P01'].includes(code)) throw errors.sourceLocked(message, { object })
-  const hint = revert && code.startsWith('23') ? REVERT_CONSTRAINT_HINT : HINTS_BY_SQLSTATE[code]
+  const hint = changeSet && code.startsWith('23') ? OLD_VALUES_HINT : HINTS_BY_SQLSTATE[code]
   throw errors.sourceUnfit(message, {
     object,
     next: hint ?? `fix the cause in the live database. ${INTO_HINT}`,

@@ -1,10 +1,9 @@
 /** Tracks, within one session, the rows that each live table lacks, and which of them are to come back. */
-import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import { type MergePlan, planTableRestore } from './choose-strategy.ts'
-import { buildSurplusSql, compareRows } from './compare-rows.ts'
+import { compareRows } from './compare-rows.ts'
 import { isMarkedSql } from './condition.ts'
-import { createTempTable, loadRows } from './row-files.ts'
+import { createTempTable } from './row-files.ts'
 import type { TableInfo } from './table-info.ts'
 
 /** The restored rows that a live table lacks. The FROM clauses have the alias `t`, and end in a WHERE condition. */
@@ -23,39 +22,14 @@ export interface MissingRows {
   mark(isSelected: boolean, condition: string): Promise<number>
 }
 
-/** The rows that one transaction removed, by normalized table name: all, or a file with the text of these columns. */
-export type RemovedRows = Record<string, 'all' | { columns: string[]; path: string }>
-
-/**
- * Limits missing rows to the rows that a transaction removed, if `removedRows` is set. Equal rows are counted.
- *
- * @param missing - Like the result, a FROM clause with the alias `t` that ends in a WHERE condition.
- */
-export async function limitToRemoved(
-  { restored }: TableRestoreSessions,
-  table: TableInfo,
-  missing: string,
-  removedRows: RemovedRows | undefined,
-) {
-  const removed = removedRows ? removedRows[unquoteKeywords(table.name)] : 'all'
-  if (typeof removed !== 'object') return removed ? missing : `${missing} and false`
-  const others = buildSurplusSql(missing, removed.columns, await loadRows(restored, removed.path, 'key text'))
-  return `${table.name} t where (t.tableoid, t.ctid) in (select t.tableoid, t.ctid from ${missing} except select t.tableoid, t.ctid from ${others})`
-}
-
 export type LossTracker = ReturnType<typeof createLossTracker>
 
 /**
  * Creates a tracker. The restored session must have hidden the user-defined code of its tables.
  *
  * @param countOmitted - Returns the number of rows of a table that the restore has not loaded.
- * @param removedRows - If set, no other row can be selected.
  */
-export function createLossTracker(
-  sessions: TableRestoreSessions,
-  countOmitted: (table: TableInfo) => number,
-  removedRows?: RemovedRows,
-) {
+export function createLossTracker(sessions: TableRestoreSessions, countOmitted: (table: TableInfo) => number) {
   const { restored, live } = sessions
   const compared = new Map<string, MissingRows>()
 
@@ -68,14 +42,6 @@ export function createLossTracker(
     )
     await restored.query(`analyze ${marks}`)
     const count = await countRows(restored, marks)
-
-    // The other missing rows still count as lost.
-    if (removedRows) {
-      const removed = await limitToRemoved(sessions, plan.table, missing, removedRows)
-      await restored.query(
-        `delete from ${marks}; insert into ${marks} select t.tableoid, t.ctid, false from ${removed}`,
-      )
-    }
     return {
       plan,
       changed,

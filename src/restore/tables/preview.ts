@@ -3,12 +3,12 @@
  * database.
  */
 import type { LostDependents, RestoredTable } from '../../contract/results.ts'
-import { hasErrorCode, messageOf } from '../../core/errors.ts'
+import { hasErrorCode, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { findPartitionChanges } from './changed-partitions.ts'
 import { listMissingObjects } from './changed-types.ts'
-import { requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
+import { type MergePlan, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
 import type { CopyTablesOptions } from './copy-tables.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { describePublications, planPublications } from './publications.ts'
@@ -28,7 +28,9 @@ import { findUnlinkedObjects, type UnlinkedObjects } from './unlinked-large-obje
 import { describeRefusal, describeUnchecked, findViolations } from './violations.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { matchCondition } from './condition.ts'
-import { planRevert, previewRevert } from './revert.ts'
+import { findChanges, includesTree, isDestructive } from '../changes/change-set.ts'
+import { planChangedTable } from '../changes/plan-repair.ts'
+import { previewChangeSet } from '../changes/preview-changes.ts'
 import { readSampleRows } from './sample-rows.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
 import {
@@ -62,6 +64,8 @@ export interface TablesPreview extends LostDependents {
   restoredTables?: string[]
   /** The tables and partitions that the condition applies to. */
   conditionTables?: readonly string[]
+  /** True if the copy-back may change or remove live rows. */
+  isDestructive?: boolean
 }
 
 /**
@@ -84,12 +88,16 @@ export async function previewTables(input: PreviewScope, names: readonly string[
       if (!table) unknown.push(typed)
       else if (!named.some(({ name }) => name === table.name)) named.push(table)
     }
+    const covered = named.flatMap((table) =>
+      input.changeSet && includesTree(input.changeSet, table) ? table.tree.slice(1) : [],
+    )
+    for (const part of named.filter(({ name }) => covered.includes(name))) named.splice(named.indexOf(part), 1)
     const members = named.flatMap(({ tree }) => tree)
     const restoredTables = input.restoredTables && [...members, ...input.restoredTables]
     const { conditionTables = members.map(unquoteKeywords) } = input
     const scope = { ...input, restored: connection, restoredTables, conditionTables }
     const preview: TablesPreview = { tables: [], samples: [], unknown, restoredTables, conditionTables }
-    if (names.length === 0)
+    if (names.length === 0 && !scope.changeSet)
       for (const name of await listUserTables(restored))
         preview.tables.push({ name, rows: await countRows(restored, name), changes: [] })
     if (named.length === 0) return preview
@@ -99,13 +107,18 @@ export async function previewTables(input: PreviewScope, names: readonly string[
       await matchCondition(restored, table, getCondition(scope, table), `${table.name} t where false`)
 
     // If the selection fails, the preview of each table reports its own reason.
-    const selection = scope.revert ? createEmptySelection() : await selectRows(scope, named).catch(createEmptySelection)
+    const selection = scope.changeSet
+      ? createEmptySelection()
+      : await selectRows(scope, named).catch(createEmptySelection)
+    const repaired = await previewRepair(scope, named)
     const withDependents: TableInfo[] = []
     const add = async (table: TableInfo, lostWith?: string) => {
-      const { way, sample, ...found } = await previewChanges(scope, selection, table)
+      const { way, samples = [], ...found } = repaired.get(table) ?? (await previewChanges(scope, selection, table))
       const rows = (await countRows(restored, table.name)) + countOmittedRows(scope, table)
       preview.tables.push({ name: table.name, rows, ...found, lostWith })
-      if (sample?.rows.length) preview.samples.push(sample)
+      preview.samples.push(...samples.filter(({ rows }) => rows.length > 0))
+      if (way === 'merge' && scope.changeSet && isDestructive(findChanges(scope.changeSet, table.name)))
+        preview.isDestructive = true
       if (!lostWith && (input.dependents || way === 'recreate')) withDependents.push(table)
     }
     for (const table of named) await add(table)
@@ -126,9 +139,9 @@ export async function previewTables(input: PreviewScope, names: readonly string[
   })
 }
 
-interface PlanPreview extends Pick<TablePreview, 'changes' | 'counts' | 'isUnchanged' | 'triggers'> {
+interface PlanPreview extends Pick<TablePreview, 'changes' | 'counts' | 'rowChanges' | 'isUnchanged' | 'triggers'> {
   way?: TableRestorePlan['way']
-  sample?: SampleRows
+  samples?: SampleRows[]
 }
 
 /** `written` is undefined if the copy-back would write nothing. */
@@ -139,8 +152,9 @@ async function previewChanges(scope: PreviewScope, selection: RowSelection, tabl
   try {
     await withSessions(scope, async (sessions) => {
       const [reread = table] = await rereadTables(sessions.restored, [table])
-      const plan = await (scope.revert
-        ? planRevert(sessions.live, reread, scope.revert)
+      const { changeSet } = scope
+      const plan = await (changeSet
+        ? planChangedTable(sessions.live, reread, { ...scope, changeSet })
         : planSelectedTable(sessions, scope, selection, reread))
       preview.way = plan.way
       const publications = describePublications(await planPublications(sessions, plan))
@@ -154,15 +168,51 @@ async function previewChanges(scope: PreviewScope, selection: RowSelection, tabl
       if (!scope.hasRestoreLogin && !preview.isUnchanged) await requireOwnerPrivileges(sessions.live, plan)
     })
   } catch (error) {
-    if (scope.signal.aborted || hasErrorCode(error, 'INPUT_INVALID')) throw error
-    const isUnfit = hasErrorCode(error, 'SOURCE_UNFIT')
-    preview.changes.push(
-      isUnfit
-        ? `${error.message}. First ${fillKnownNames(error.next, scope)}`
-        : `Cannot compare it with the live table: ${messageOf(error)}`,
-    )
+    preview.changes.push(describeProblem(scope, error))
   }
   return preview
+}
+
+/** Returns the sentence for an error of the live database. Throws the errors of the request. */
+function describeProblem(scope: PreviewScope, error: unknown): string {
+  if (scope.signal.aborted || hasErrorCode(error, 'INPUT_INVALID')) throw error
+  return hasErrorCode(error, 'SOURCE_UNFIT')
+    ? `${error.message}. First ${fillKnownNames(error.next, scope)}`
+    : `Cannot compare it with the live table: ${messageOf(error)}`
+}
+
+/** Previews the tables whose changes are undone row by row. They are decided together, because their rows depend on each other. */
+async function previewRepair(scope: PreviewScope, named: readonly TableInfo[]): Promise<Map<TableInfo, PlanPreview>> {
+  const { changeSet } = scope
+  const previews = new Map<TableInfo, PlanPreview>()
+  if (!changeSet) return previews
+  const plans = new Map<MergePlan, TableInfo>()
+  const compare = async (sessions: TableRestoreSessions) => {
+    for (const table of named) {
+      const [reread = table] = await rereadTables(sessions.restored, [table])
+      const plan = await planChangedTable(sessions.live, reread, { ...scope, changeSet }).catch(
+        ignoreErrorCodes('SOURCE_UNFIT'),
+      )
+      if (plan?.way === 'merge') plans.set(plan, table)
+    }
+    for (const { plan, written, ...preview } of await previewChangeSet(sessions, { ...scope, changeSet }, [
+      ...plans.keys(),
+    ])) {
+      const unlinked = await findUnlinkedObjects(sessions, scope, [plan])
+      preview.changes.push(...(await describeLargeObjects(sessions, written, unlinked)))
+      if (!scope.hasRestoreLogin && !preview.isUnchanged)
+        await requireOwnerPrivileges(sessions.live, plan).catch((error) =>
+          preview.changes.push(describeProblem(scope, error)),
+        )
+      previews.set(plans.get(plan) as TableInfo, { ...preview, way: 'merge' })
+    }
+  }
+  await withSessions(scope, compare).catch((error: unknown) => {
+    const problem = describeProblem(scope, error)
+    for (const table of plans.size > 0 ? plans.values() : named)
+      previews.set(table, { way: 'merge', changes: [problem] })
+  })
+  return previews
 }
 
 const toSentence = (text: string): string =>
@@ -208,7 +258,7 @@ async function describePlan(
   const selectMatching = async () =>
     `${all} where ${await matchCondition(restored, table, getCondition(scope, table), all)}`
   if (
-    scope.undo &&
+    scope.changeSet &&
     scope.where !== undefined &&
     plan.way !== 'merge' &&
     (await countRows(restored, await selectMatching())) === 0
@@ -231,7 +281,6 @@ async function describePlan(
       changes.push(`The copy-back is refused unless ${name} is created first`)
     return describeRows(sessions, plan, from, { counts, changes, written: await listWritten() })
   }
-  if (scope.revert) return previewRevert(sessions, plan, scope.revert)
 
   const { missing, changed, unselected } = await findRowsToMerge(sessions, scope, selection, plan)
   const count = await countRows(restored, missing)
@@ -249,7 +298,7 @@ async function describePlan(
     changes.push(
       `${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`,
     )
-  if (plan.key.length === 0 && !scope.undo && getCondition(scope, table).where !== undefined)
+  if (plan.key.length === 0 && getCondition(scope, table).where !== undefined)
     changes.push('It has no unique key, so equal rows are counted, and a row that was edited counts as lost')
   return describeRows(sessions, plan, missing, { counts, changes, written: [{ table: table.name, from: missing }] })
 }
@@ -282,6 +331,6 @@ async function describeRows(
     counts,
     written,
     changes: [...changes, ...describeUnchecked(violations)],
-    sample: await readSampleRows(sessions.restored, plan.table, from),
+    samples: [await readSampleRows(sessions.restored, plan.table, from)],
   }
 }

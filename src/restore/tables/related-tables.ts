@@ -23,7 +23,8 @@ import type { LossTracker, MissingRows } from './loss-tracker.ts'
 import { findTable, pickColumns, type TableInfo } from './table-info.ts'
 import { FIRST_USER_OID } from '../../postgres/restore/dependencies.ts'
 
-interface LiveForeignKey {
+/** A foreign key. Its names are SQL. */
+export interface LiveForeignKey {
   parent: string
   /** The referencing table. */
   child: string
@@ -77,6 +78,10 @@ const buildKeysSql = (
 export const listIncomingKeys = (client: Client, table: string) =>
   queryRows<LiveForeignKey>(client, buildKeysSql('confrelid'), table)
 
+/** Lists the foreign keys of a table, of its partitions and of its partitioned ancestors. */
+export const listOutgoingKeys = (client: Client, table: string) =>
+  queryRows<LiveForeignKey>(client, buildKeysSql('conrelid'), table)
+
 /**
  * Returns the live tables that refer to the named tables, directly or indirectly. No table refers to a dropped table.
  */
@@ -109,7 +114,7 @@ export const describeRelatedLoss = ({ name, parent, rows }: RelatedTable): strin
  */
 export async function selectRelatedRows(
   sessions: TableRestoreSessions,
-  databases: TableRestoreDatabases & { where?: string; undo?: { xid: number } },
+  databases: TableRestoreDatabases & { where?: string },
   tracker: LossTracker,
   requested: readonly TableInfo[],
 ): Promise<{ related: RelatedTable[]; warnings: Warning[] }> {
@@ -124,7 +129,7 @@ export async function selectRelatedRows(
       const child = await findTable(sessions.restored, key.child)
       if (!child || !hasColumns(child, key.columns) || !hasColumns(parent, key.referencedColumns)) continue
       const warn = (id: Warning['id'], message: string) => warnings.set(message, { id, message })
-      const option = `--table ${quoteShellArg(child.name)}${databases.undo ? ` --undo ${databases.undo.xid}` : ''}`
+      const option = `--table ${quoteShellArg(child.name)}`
       const parentRows = tracker.find(parent.name)
       if (!parentRows || !hasRestoredRows(databases, child.name)) {
         const advice = parentRows
@@ -188,7 +193,7 @@ async function deselectOrphans(sessions: TableRestoreSessions, tracker: LossTrac
   do {
     removed = 0
     for (const rows of tables.flatMap((name) => tracker.find(name) ?? []))
-      for (const key of await queryRows<LiveForeignKey>(sessions.live, buildKeysSql('conrelid'), rows.plan.target)) {
+      for (const key of await listOutgoingKeys(sessions.live, rows.plan.target)) {
         const isOrphan = await findOrphans(sessions, key, rows, tracker.find(key.parent))
         if (isOrphan) removed += await rows.mark(false, isOrphan)
       }
@@ -227,7 +232,7 @@ export async function describeMissingParents(
   isRestored: (table: string) => boolean,
 ): Promise<string[]> {
   const sentences: string[] = []
-  for (const key of await queryRows<LiveForeignKey>(sessions.live, buildKeysSql('conrelid'), rows.plan.target)) {
+  for (const key of await listOutgoingKeys(sessions.live, rows.plan.target)) {
     const isOrphan = !isRestored(key.parent) && (await findOrphans(sessions, key, rows, undefined))
     if (isOrphan === undefined)
       sentences.push(`The copy-back is refused if ${key.parent} lacks the parent of a row, which was not checked`)

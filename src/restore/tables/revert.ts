@@ -1,21 +1,16 @@
-/**
- * Puts old values back into live rows, by key. A value changes only if it differs between two states of the table, and
- * the live value still equals the second.
- */
+/** Finds the values that differ between two states of a table, by key, and turns them into a change set. */
 import { errors } from '../../core/errors.ts'
-import { plural, printable } from '../../core/format.ts'
 import { parseQualifiedName, unquoteIdentifier, unquoteKeywords } from '../../core/sql-lexer.ts'
 import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
-import { buildRowTextSql, countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import { buildRowTextSql, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
+import { buildFieldsSql } from '../changes/captured-changes.ts'
+import { CHANGE_COLUMNS, type ChangeSet, summarizeChanges } from '../changes/change-set.ts'
 import { findMergeProblem, type MergePlan } from './choose-strategy.ts'
-import { buildDigestSql, listSearchableColumns, readLiveRows } from './compare-rows.ts'
-import type { WrittenValues } from './find-large-objects.ts'
+import { buildDigestSql, readLiveRows } from './compare-rows.ts'
 import { listIncomingKeys } from './related-tables.ts'
-import { loadRows, saveRows } from './row-files.ts'
-import { readSampleRows } from './sample-rows.ts'
-import { createStagingTable, formatColumnDefinitions, type RowsToCopy, type StagedRows } from './stage-rows.ts'
+import { createTempTable, loadRows, saveRows } from './row-files.ts'
+import { formatColumnDefinitions } from './stage-rows.ts'
 import { findTable, pickColumns, type TableColumn, type TableInfo } from './table-info.ts'
-import { describeRefusal, describeUnchecked, findViolations, requireFittingTypes } from './violations.ts'
 
 /** The SQL names of the columns to revert, and of the key that identifies their rows. */
 export interface RevertedColumns {
@@ -32,8 +27,6 @@ export interface SavedRevert extends RevertedColumns {
   after?: string
   /** The number of rows that only the second state has. Their old values are unknown. */
   newRows?: number
-  /** The ID of the transaction between the two states, if exactly one transaction separates them. */
-  xid?: number
 }
 
 /** The name of the column that holds the wrong value for the reverted column with this index. */
@@ -51,11 +44,10 @@ function listSavedColumns(table: TableInfo, { key, columns }: RevertedColumns): 
   }))
 }
 
-const refuse = (
-  table: TableInfo,
-  reason: string,
-  next = 'get the old rows in a new table: replace --revert with --into NAME',
-) => errors.inputInvalid(`Cannot revert values of ${table.name}: ${reason}`, { object: table.name, next })
+const INTO_ADVICE = 'get the old rows in a new table: replace --revert with --into NAME'
+
+const refuse = (table: TableInfo, reason: string, next = INTO_ADVICE) =>
+  errors.inputInvalid(`Cannot revert values of ${table.name}: ${reason}`, { object: table.name, next })
 
 /**
  * Resolves column names as a user types them.
@@ -66,9 +58,11 @@ export async function resolveRevertedColumns(
   client: Client,
   table: TableInfo,
   typedNames: readonly string[],
+  advice = INTO_ADVICE,
 ): Promise<RevertedColumns> {
   const [key] = table.keys
-  if (!key) throw refuse(table, 'it has no unique key to match rows by, or has a deferrable key or inheriting tables')
+  if (!key)
+    throw refuse(table, 'it has no unique key to match rows by, or has a deferrable key or inheriting tables', advice)
   const incoming = await listIncomingKeys(client, table.name)
   const identitySql = `select quote_ident(attname) from pg_attribute where attrelid = $1::regclass and attidentity = 'a'`
   const identities = await queryColumn(client, identitySql, table.name)
@@ -79,9 +73,9 @@ export async function resolveRevertedColumns(
       throw refuse(table, `it has no column ${typed}`, `use one of ${table.columns.map(({ name }) => name).join(', ')}`)
     const { name, isGenerated } = column
     const reference = incoming.find(({ referencedColumns }) => referencedColumns.includes(name))
-    if (key.includes(name)) throw refuse(table, `${name} is part of the key that identifies its rows`)
-    if (reference) throw refuse(table, `a foreign key of ${reference.child} refers to ${name}`)
-    if (isGenerated || identities.includes(name)) throw refuse(table, `${name} is generated`)
+    if (key.includes(name)) throw refuse(table, `${name} is part of the key that identifies its rows`, advice)
+    if (reference) throw refuse(table, `a foreign key of ${reference.child} refers to ${name}`, advice)
+    if (isGenerated || identities.includes(name)) throw refuse(table, `${name} is generated`, advice)
     return name
   })
   return { key, columns: [...new Set(columns)] }
@@ -111,14 +105,15 @@ export async function saveRevert(
  * @throws INPUT_INVALID if it does not.
  */
 export async function planRevert(live: Client, table: TableInfo, revert: RevertedColumns): Promise<MergePlan> {
-  const existing = await findTable(live, table.name, 'update')
+  const existing = await findTable(live, table.name, ['update'])
   if (!existing) throw refuse(table, 'the live database lacks this table', 'restore it without --revert')
   const problem = findMergeProblem({ columns: pickColumns(table, [...revert.key, ...revert.columns]) }, existing)
   if (problem) throw refuse(table, problem)
   await resolveRevertedColumns(live, existing, revert.columns)
   const key = existing.keys.find((names) => unquoteKeywords(names.join()) === unquoteKeywords(revert.key.join()))
   if (!key) throw refuse(table, `the live table no longer has the key (${revert.key.join(', ')})`)
-  return { way: 'merge', table, target: table.name, existing, key }
+  const columns = pickColumns(table, [...revert.key, ...revert.columns])
+  return { way: 'merge', table: { ...table, columns }, target: table.name, existing, key }
 }
 
 /** Loads the saved values into the restored session. Returns a FROM clause with the alias `t`. */
@@ -128,8 +123,8 @@ export const loadRevert = async (restored: Client, table: TableInfo, revert: Sav
 /**
  * Compares the saved values with the live table.
  *
- * @returns FROM clauses with the alias `t`: all saved rows, rows that lack an old value (`lost`), rows that still have
- *   a wrong value (`wrong`), and rows that have a third value (`edited`). `written` has the rows of `wrong` by column.
+ * @returns FROM clauses with the alias `t`: all saved rows, rows that lack an old value (`lost`), and rows that still
+ *   have a wrong value (`wrong`).
  */
 export async function compareRevert(sessions: TableRestoreSessions, plan: MergePlan, revert: SavedRevert) {
   const all = await loadRevert(sessions.restored, plan.table, revert)
@@ -137,26 +132,17 @@ export async function compareRevert(sessions: TableRestoreSessions, plan: MergeP
   const lookup = { from: all, key: pickColumns(plan.table, plan.key), isUnique: true }
   const liveRows = await readLiveRows(sessions, plan.existing, { ...lookup, digests: names.map((name) => [name]) })
 
-  const whereAny = (test: (live: string, old: string, wrong: string) => string, only?: string) => {
-    const tests = names.flatMap((name, index) => {
-      if (name !== (only ?? name)) return []
+  const whereAny = (test: (live: string, old: string, wrong: string) => string) => {
+    const tests = names.map((name, index) => {
       const [old, wrong] = [buildDigestSql([name]), buildDigestSql([getWrongName(index)])]
       return `${old} <> ${wrong} and ${test(`l.digest_${index}`, old, wrong)}`
     })
     return `${all} left join ${liveRows} l on l.key = ${buildRowTextSql(plan.key)} where (${tests.join(' or ')})`
   }
-  const isWrong = (live: string, _: string, wrong: string) => `${live} = ${wrong}`
-  const written: WrittenValues[] = names.map((column) => ({
-    table: plan.table.name,
-    column,
-    from: whereAny(isWrong, column),
-  }))
   return {
     all,
-    written,
     lost: whereAny((live, old) => `${live} is distinct from ${old}`),
-    wrong: whereAny(isWrong),
-    edited: whereAny((live, old, wrong) => `${live} not in (${old}, ${wrong})`),
+    wrong: whereAny((live, _, wrong) => `${live} = ${wrong}`),
   }
 }
 
@@ -173,100 +159,19 @@ export async function buildUndoesSql(restored: Client, table: TableInfo, earlier
   return `exists (select from (${rows}) e (digest) where e.digest = ${isMistake ? old : wrong})`
 }
 
-/** Limits a plan to the columns that a revert writes. */
-const toRevertedColumns = (plan: MergePlan, { columns }: RevertedColumns): MergePlan => ({
-  ...plan,
-  table: { ...plan.table, columns: pickColumns(plan.table, columns) },
-})
-
-/** Query for the constraints and unique indexes on the columns `$2` of the tables `$1`, except for NOT NULL. */
-const COLUMN_CONSTRAINTS_SQL = `select distinct coalesce('the constraint ' || quote_ident(conname), 'the index ' || indexrelid::regclass::text)
-  from pg_attribute join pg_depend on (refclassid, refobjid, refobjsubid) = ('pg_class'::regclass, attrelid, attnum)
-    left join pg_constraint k on (classid, objid) = ('pg_constraint'::regclass, k.oid) and contype <> 'n'
-    left join pg_index on (classid, objid) = ('pg_class'::regclass, indexrelid) and (indisunique or indisexclusion)
-  where attrelid = any($1::regclass[]) and quote_ident(attname) = any($2) and num_nonnulls(conname, indexrelid) > 0 order by 1`
-
-/** Counts the rows that a revert would change and leave, and reads a sample. */
-export async function previewRevert(sessions: TableRestoreSessions, plan: MergePlan, revert: SavedRevert) {
-  const count = (from: string) => countRows(sessions.restored, from)
-  const { lost, wrong, edited, written } = await compareRevert(sessions, plan, revert)
-  const counts = { lost: await count(lost), restored: await count(wrong), edited: await count(edited) }
-  const { newRows = 0, xid } = revert
-  const remark = xid
-    ? `The transaction also inserted ${plural(newRows, 'row')}, or changed their keys. They stay as they are. Do not revert if it gave the key of one row to another`
-    : `The backup lacks ${plural(newRows, 'newer row')}, which may have wrong values too`
-  const changes = newRows > 0 ? [remark] : []
-  if (counts.restored === 0) return { counts, changes, isUnchanged: true as const }
-
-  // The constraints of the table may need the other columns of the live rows, so they are only named.
-  const reverted = toRevertedColumns(plan, revert)
-  const violations = await findViolations(sessions, reverted, wrong, { isRevert: true })
-  const refusal = describeRefusal(violations)
-  if (refusal)
-    return {
-      counts: { ...counts, restored: 0 },
-      changes: [`The revert would be refused: ${refusal.reason}. ${refusal.next}`],
-    }
-  const names = reverted.table.columns.map(({ name }) => name)
-  const constraints = await queryColumn(sessions.live, COLUMN_CONSTRAINTS_SQL, plan.existing.tree, names)
-  changes.push(...describeUnchecked([...violations, ...constraints.map((name) => ({ name, rows: undefined }))]))
-
-  const columns = listSavedColumns(plan.table, revert)
-  const sample = await readSampleRows(sessions.restored, { name: plan.target, columns }, wrong)
-  const labels = [...revert.key, ...revert.columns.flatMap((name) => [`${name} to restore`, `${name} to replace`])]
+/** Writes the saved values as a change set to `dir`. Its rows have only the key and the reverted columns. */
+export async function toChangeSet(restored: Client, table: TableInfo, revert: SavedRevert, dir: string) {
+  const { key } = revert
+  const columns = [...key, ...revert.columns]
+  const wrong = [...key, ...revert.columns.map((_, index) => getWrongName(index))]
+  const changes = await createTempTable(restored, `(${CHANGE_COLUMNS})`)
+  await restored.query(`insert into ${changes} select row_number() over (), ${buildFieldsSql(columns)}, ${buildFieldsSql(wrong)},
+    1, 1, false, false, true from ${await loadRevert(restored, table, revert)}`)
+  const summary = await summarizeChanges(restored, { columns, key }, changes)
+  const path = await saveRows(restored, changes, dir)
   return {
-    counts,
-    changes,
-    written,
-    sample: { ...sample, columns: labels.slice(0, sample.columns.length).map(printable) },
-  }
-}
-
-/** Returns the rows of a revert for the transaction of a copy-back. */
-export async function selectRevertedRows(
-  sessions: TableRestoreSessions,
-  plan: MergePlan,
-  revert: SavedRevert,
-): Promise<RowsToCopy> {
-  const { lost: from, wrong, written } = await compareRevert(sessions, plan, revert)
-  await requireFittingTypes(sessions, toRevertedColumns(plan, revert), wrong)
-  const rows = { from, written, to: { ...plan.existing, columns: listSavedColumns(plan.existing, revert) } }
-  return { ...rows, stage: () => stageRevert(sessions, plan, revert, rows) }
-}
-
-async function stageRevert(
-  sessions: TableRestoreSessions,
-  { existing, key, target }: MergePlan,
-  revert: SavedRevert,
-  { from, to }: RowsToCopy,
-): Promise<StagedRows> {
-  const names = pickColumns(existing, revert.columns).map(({ name }) => name)
-  const saved = await createStagingTable(sessions, to)
-  const result = await createStagingTable(sessions, { ...existing, columns: pickColumns(existing, [...key, ...names]) })
-  const count = await saved.fill(from)
-  await sessions.live.query(`analyze ${saved.lines}`)
-
-  // Values are compared as text, because many types have no equality, and `=` ignores the case of a citext.
-  const searchable = await listSearchableColumns(sessions.restored, pickColumns(existing, key), from)
-  const sameKey = key
-    .map((name) =>
-      searchable.some((column) => column.name === name)
-        ? `t.${name} operator(pg_catalog.=) s.${name}`
-        : `${buildRowTextSql([name])} = ${buildRowTextSql([name], 's')}`,
-    )
-    .join(' and ')
-  const tests = names.map((name, index) => {
-    const wrong = buildRowTextSql([getWrongName(index)], 's')
-    return `${buildRowTextSql([name])} = ${wrong} and ${buildRowTextSql([name], 's')} <> ${wrong}`
-  })
-  const values = names.map((name, index) => `case when ${tests[index]} then s.${name} else t.${name} end as ${name}`)
-
-  // If another transaction changes a row before it is locked, PostgreSQL tests the new version of the row.
-  const locked = `select ${[...key.map((name) => `t.${name}`), ...values].join(', ')}
-    from ${target} t join (${saved.values}) s on ${sameKey} where ${tests.join(' or ')} for no key update of t`
-  const statements = [
-    `insert into ${result.lines} select ${buildRowTextSql([...key, ...names])} from (${locked}) t`,
-    `update ${target} t set ${names.map((name) => `${name} = s.${name}`).join(', ')} from (${result.values}) s where ${sameKey}`,
-  ]
-  return { count, statements, findDifferences: result.buildDifferencesSql(searchable) }
+    tables: [{ name: table.name, columns, key, path, ...summary }],
+    definitions: [],
+    isPartial: true,
+  } as ChangeSet
 }

@@ -25,6 +25,7 @@ import {
   resolveRevertedColumns,
   type SavedRevert,
   saveRevert,
+  toChangeSet,
 } from './revert.ts'
 import type { TableRestoreScope } from './select-rows.ts'
 import { findTable, listRowIdentity, type TableInfo } from './table-info.ts'
@@ -86,7 +87,7 @@ const subtractKeys = (from: string, key: readonly string[], other: string): stri
   buildSurplusSql(from, key, `(select ${buildRowTextSql(key)} as key from ${other})`)
 
 /** The server's message can quote a row, which must not reach the history of the run. */
-export const describeFailure = (error: unknown): string =>
+const describeFailure = (error: unknown): string =>
   error instanceof pg.DatabaseError && !/^(?:42|5)/.test(error.code ?? '')
     ? `the rows do not fit the definition of the table (SQLSTATE ${error.code})`
     : messageOf(error)
@@ -97,7 +98,7 @@ export const describeFailure = (error: unknown): string =>
  * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
  * @throws SOURCE_UNFIT if the two states cannot be compared.
  */
-export function prepareRevert(query: LossQuery, interval: Interval<{ id: string }>): Promise<SavedRevert> {
+function prepareRevert(query: LossQuery, interval: Interval<{ id: string }>): Promise<SavedRevert> {
   const after = interval.to?.id
   return withRestoredSession(query.restored, query.signal, async (restored) => {
     const table = await requireTable(restored, query.table)
@@ -113,6 +114,15 @@ export function prepareRevert(query: LossQuery, interval: Interval<{ id: string 
       { object: query.table, next: 'get the old rows in a new table: replace --revert with --into NAME' },
     )
   })
+}
+
+/** Like {@link prepareRevert}, and also returns the change set that a copy-back undoes. */
+export async function prepareRevertedChanges(query: LossQuery, interval: Interval<{ id: string }>) {
+  const revert = await prepareRevert(query, interval)
+  const changeSet = await withRestoredSession(query.restored, query.signal, async (restored) =>
+    toChangeSet(restored, await requireTable(restored, query.table), revert, query.dir),
+  )
+  return { revert, changeSet }
 }
 
 /** The loss in one interval. `rows` would come back, and `repaired` rows are back already. */

@@ -4,7 +4,6 @@
  */
 import { mkdir } from 'node:fs/promises'
 import { join } from 'node:path'
-import { formatUndoCommand, type UndoneTransaction } from '../../contract/undo.ts'
 import { errors, messageOf } from '../../core/errors.ts'
 import { formatTableRestoreCommand } from '../../core/shell.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
@@ -18,10 +17,11 @@ import {
   withSessions,
 } from '../../postgres/restore/restore-sessions.ts'
 import { readJson, writeDurably } from '../../util/filesystem/durable-files.ts'
+import type { ChangeSet } from '../changes/change-set.ts'
 import { isLiveTableEmpty, type MergePlan, type NewTableNaming, planTableRestore } from './choose-strategy.ts'
 import { compareRows, listIdentifyingColumns } from './compare-rows.ts'
 import { matchCondition } from './condition.ts'
-import { createLossTracker, type LossTracker, limitToRemoved, type RemovedRows } from './loss-tracker.ts'
+import { createLossTracker, type LossTracker } from './loss-tracker.ts'
 import { type RelatedTable, selectRelatedRows } from './related-tables.ts'
 import { loadRows, saveRows } from './row-files.ts'
 import { hasRestartedSequence, requireNoReusedKeys } from './sequences.ts'
@@ -39,9 +39,8 @@ export interface TableRestoreScope extends TableRestoreDatabases {
   conditionTables?: readonly string[]
   /** The number of rows that the restore has not loaded, by table or partition. */
   omittedRows?: Record<string, number>
-  /** Set if the instance has the state just before a transaction. Only the rows that it removed come back. */
-  undo?: UndoneTransaction
-  removedRows?: RemovedRows
+  /** Set if the repair undoes these changes, instead of inserting the rows that the live tables lack. */
+  changeSet?: ChangeSet
   /** The origin of the instance, for the commands in messages. */
   source?: string
   recoveryPoint?: string
@@ -120,21 +119,21 @@ export async function selectRows(scope: TableRestoreScope, tables: readonly Tabl
 async function compareTables(sessions: TableRestoreSessions, scope: TableRestoreScope, tables: readonly TableInfo[]) {
   const { restored } = sessions
   await restored.query(`begin; ${HIDE_USER_CODE_SQL}`)
-  const tracker = createLossTracker(sessions, (table) => countOmittedRows(scope, table), scope.removedRows)
+  const tracker = createLossTracker(sessions, (table) => countOmittedRows(scope, table))
   const selection = { ...createEmptySelection(), requested: tables.map(toKey), isFinal: true }
 
   // The requested tables get the missing rows that match the condition.
   const changes = new Map<string, TableChanges>()
   for (const table of tables) {
     const condition = getCondition(scope, table)
-    const isSelected = condition.where !== undefined || scope.undo !== undefined
+    const isSelected = condition.where !== undefined
     const allowsNoKey = isSelected || (table.keys.length === 0 && (await isLiveTableEmpty(sessions.live, table)))
     const loss = await tracker.compare(table, { allowsNoKey })
     if (!loss) continue
     const matches = await matchCondition(restored, table, condition, `${table.name} t`)
     await loss.mark(true, matches)
     const changed = await countRows(restored, `${loss.changed} and ${matches}`)
-    const renumbering = scope.undo ? {} : await excludeRenumberedRows(sessions, loss, countOmittedRows(scope, table))
+    const renumbering = await excludeRenumberedRows(sessions, loss, countOmittedRows(scope, table))
     changes.set(table.name, { changed, renumbering })
     if (changed > 0 && (await hasRestartedSequence(sessions, loss.plan))) selection.isFinal = false
   }
@@ -195,15 +194,10 @@ export async function planSelectedTable(
   selection: RowSelection,
   table: TableInfo,
 ) {
-  // The live table may have a new column of that name.
-  const { undo } = scope
-  const obstacle = undo?.ddl === 'column-dropped' && undo.table === toKey(table) ? 'a column was dropped' : undefined
-  const plan = await planTableRestore(live, table, { ...scope, obstacle, allowsNoKey: toKey(table) in selection.rows })
+  const plan = await planTableRestore(live, table, { ...scope, allowsNoKey: toKey(table) in selection.rows })
   if (plan.way === 'merge' || countOmittedRows(scope, table) === 0) return plan
   const { source = '', recoveryPoint = '' } = scope
-  const command = undo
-    ? formatUndoCommand({ source, tables: [table.name] }, undo)
-    : formatTableRestoreCommand(source, recoveryPoint, table.name)
+  const command = formatTableRestoreCommand(source, recoveryPoint, table.name)
   throw errors.sourceUnfit(
     `Cannot create ${plan.target}: this instance has only the rows of ${table.name} that a repair needed`,
     {
@@ -235,6 +229,5 @@ export async function findRowsToMerge(
   const rows = await compareRows(sessions, plan, `${table.name} t where ${filter}`)
   const changed = (saved?.changed ?? 0) + (await countRows(restored, rows.changed))
   await requireNoReusedKeys(sessions, plan, changed)
-  const missing = await limitToRemoved(sessions, table, rows.missing, scope.removedRows)
-  return { missing, changed, unselected: saved?.unselected ?? 0 }
+  return { missing: rows.missing, changed, unselected: saved?.unselected ?? 0 }
 }

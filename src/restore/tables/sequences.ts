@@ -57,7 +57,7 @@ const LOGGED_VALUES = 32
 async function isOnlyLoggedAhead(
   { restored, live }: TableRestoreSessions,
   { name, columns }: SequencePair,
-  { oid, last }: { oid: number; last: string },
+  { oid, last, from }: { oid: number; last: string; from?: string },
 ): Promise<boolean> {
   const [current] = await queryRows<{ value: string; isAscending: boolean }>(
     live,
@@ -67,7 +67,7 @@ async function isOnlyLoggedAhead(
   if (!current || !columns.every(({ isNumber }) => isNumber)) return false
   for (const { table, column } of columns) {
     const isAhead = `t.${quoteIdentifier(column)} ${current.isAscending ? '>' : '<'} $1::int8`
-    const sql = `select from ${table} t where ${isAhead} limit 1`
+    const sql = `select from ${from ?? `${table} t`} where ${isAhead} limit 1`
     if ((await withoutUserCode(restored, () => queryRows(restored, sql, current.value))).length > 0) return false
   }
   return true
@@ -77,7 +77,7 @@ async function isOnlyLoggedAhead(
  * Returns the live sequences that are behind their values in the backup. `buildAdvanceSql` returns a statement that
  * advances the sequence, by default to that value, and never lowers it.
  */
-async function findRestartedSequences(sessions: TableRestoreSessions, { table }: TableRestorePlan) {
+async function findRestartedSequences(sessions: TableRestoreSessions, { table }: TableRestorePlan, from?: string) {
   const { restored, live } = sessions
   const found: { old: string; name: string; buildAdvanceSql(value?: string): string }[] = []
   for (const pair of await pairSequences(sessions, table)) {
@@ -89,7 +89,7 @@ async function findRestartedSequences(sessions: TableRestoreSessions, { table }:
     const isBehind = (value = last) => `from ${name} join pg_sequence on seqrelid = ${oid}
       where sign(${value}::numeric - last_value) = sign(seqincrement::numeric) or last_value = ${value} and not is_called`
     if (!last || !(await live.query(`select ${isBehind()}`)).rowCount) continue
-    if (await isOnlyLoggedAhead(sessions, pair, { oid, last })) continue
+    if (await isOnlyLoggedAhead(sessions, pair, { oid, last, from })) continue
     found.push({ old, name, buildAdvanceSql: (value) => `select setval(${oid}, ${value ?? last}) ${isBehind(value)}` })
   }
   return found
@@ -125,13 +125,18 @@ export async function requireNoReusedKeys(
  * Advances each live sequence that is behind its value in the backup, for example after TRUNCATE … RESTART IDENTITY.
  * When merging into an existing table, locks the table against concurrent inserts during the change.
  *
+ * @param from - The rows that return, as a FROM clause with the alias `t`, if the restored table does not have them.
  * @returns A warning for each referring column that the sequence may not have passed.
  */
-export async function advanceSequences(sessions: TableRestoreSessions, plan: TableRestorePlan): Promise<Warning[]> {
+export async function advanceSequences(
+  sessions: TableRestoreSessions,
+  plan: TableRestorePlan,
+  from?: string,
+): Promise<Warning[]> {
   if (plan.way === 'new table') return []
   const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''
   const warnings: Warning[] = []
-  for (const { old, buildAdvanceSql } of await findRestartedSequences(sessions, plan)) {
+  for (const { old, buildAdvanceSql } of await findRestartedSequences(sessions, plan, from)) {
     const position = await findSequencePosition(sessions, plan.table, old)
     await sessions.live.query(`begin; ${lock} ${buildAdvanceSql(position.value)}; commit`)
     warnings.push(...position.warnings)

@@ -42,8 +42,6 @@ export interface RowsToCopy {
   written: WrittenValues[]
   /** The key of a merge. If it is not empty, a row is skipped if a live row has the same unique value. */
   key?: string[]
-  /** Replaces {@link stageRows} for rows that are not inserted. */
-  stage?(): Promise<StagedRows>
   partitionChanges?: PartitionChanges
 }
 
@@ -92,43 +90,27 @@ const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.fi
  * code.
  */
 export async function stageRows(sessions: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
+  const { restored, live } = sessions
   const { from, to, key = [], partitionChanges } = rows
-  const { fill, values, buildDifferencesSql } = await createStagingTable(sessions, to)
-  const columnList = to.columns.length > 0 ? `(${to.columns.map(({ name }) => name).join(', ')})` : ''
-  const insert = `insert into ${to.name} ${columnList} overriding system value ${values}`
-  const statements = [key.length > 0 ? `${insert} on conflict do nothing` : insert]
-  const findDifferences = buildDifferencesSql(
-    await listSearchableColumns(sessions.restored, pickColumns(to, key), from),
-  )
-  return { count: await fill(from), findDifferences, partitionChanges, statements }
-}
-
-/** Creates a temporary table in the live database, with one line of text for each row that has the columns of `to`. */
-export async function createStagingTable({ restored, live }: TableRestoreSessions, to: TableInfo) {
-  const { name, columns, bareOwner } = to
+  const names = to.columns.map(({ name }) => name)
   const lines = `pg_temp.${generateTempName()}`
-  const names = columns.map((column) => column.name)
-  await live.query(`create table ${lines} (line text); grant select, insert on ${lines} to ${quoteIdentifier(bareOwner)};
-    create type ${lines}_row as (${formatColumnDefinitions(columns)})`)
+  await live.query(`create table ${lines} (line text); grant select on ${lines} to ${quoteIdentifier(to.bareOwner)};
+    create type ${lines}_row as (${formatColumnDefinitions(to.columns)})`)
   const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
+  const insert = `insert into ${to.name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value ${values}`
+  const statements = [key.length > 0 ? `${insert} on conflict do nothing` : insert]
+
+  // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
+  const searchable = await listSearchableColumns(restored, pickColumns(to, key), from)
+  const sameKey = ['true', ...searchable.map(({ name }) => `t.${name} operator(pg_catalog.=) s.${name}`)].join(' and ')
   const digest = buildDigestSql(names)
-  return {
-    lines,
-    /** A query that converts the lines to the types of the columns. */
-    values,
-    /** Returns the query `findDifferences` of {@link StagedRows}. With key columns, it can use an index. */
-    buildDifferencesSql(key: readonly TableColumn[]) {
-      const sameKey = ['true', ...key.map(({ name }) => `t.${name} operator(pg_catalog.=) s.${name}`)].join(' and ')
-      // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
-      return `select ${digest} from (${values}) t except all
-        select ${digest} from ${name} t where age(t.xmin) <= 0 and exists (select from (${values}) s where ${sameKey})`
-    },
-    /** Adds the restored rows of a FROM clause with the alias `t`, and returns their number. */
-    fill: (from: string) =>
-      withoutUserCode(restored, () =>
-        transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
-      ),
-  }
+  const findDifferences = `select ${digest} from (${values}) t except all
+    select ${digest} from ${to.name} t where age(t.xmin) <= 0 and exists (select from (${values}) s where ${sameKey})`
+
+  const count = await withoutUserCode(restored, () =>
+    transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
+  )
+  return { count, findDifferences, partitionChanges, statements }
 }
 
 /** Formats columns as in CREATE TABLE. */
@@ -144,7 +126,7 @@ const DISK_USAGE_FACTOR = 5
 /** Throws SPACE_SHORT if the rows could fill the live server's disk and stop its applications. Requires a superuser. */
 export async function requireLiveDiskSpace(
   { restored, live }: TableRestoreSessions,
-  all: readonly RowsToCopy[],
+  all: readonly Pick<RowsToCopy, 'from' | 'to'>[],
   largeObjects: readonly number[],
 ): Promise<void> {
   // A large object is written once, and once more to the WAL.

@@ -30,9 +30,9 @@ export interface TableInfo {
   keys: string[][]
   /** The sequences that the table's columns own. */
   sequences: string[]
-  /** The triggers that fire on INSERT, or on the event that was passed to `findTable`. */
+  /** The triggers that fire on INSERT, or on the events that were passed to `findTable`. */
   triggers: string[]
-  /** Names of the table's rewrite rules (CREATE RULE) that make PostgreSQL reject INSERT … ON CONFLICT. */
+  /** Names of the table's rewrite rules (CREATE RULE) that make PostgreSQL reject the statements of a copy-back. */
   rules: string[]
   /** The tables that this table's foreign keys refer to. */
   references: string[]
@@ -55,8 +55,12 @@ export interface TableColumn {
 }
 
 /** The bits of `pg_trigger.tgtype` for the statements of a copy-back. */
-export const TRIGGER_EVENTS = { insert: 4, update: 16 }
+const TRIGGER_EVENTS = { insert: 4, delete: 8, update: 16 }
 export type TriggerEvent = keyof typeof TRIGGER_EVENTS
+
+/** Returns the bits of `pg_trigger.tgtype` for some events. */
+export const toTriggerMask = (events: readonly TriggerEvent[]): number =>
+  events.reduce((mask, event) => mask | TRIGGER_EVENTS[event], 0)
 
 const USER_TABLES_SQL = `select c.oid::regclass::text from pg_class c join pg_namespace n on n.oid = c.relnamespace
   where c.relkind in ('r', 'p') and n.nspname !~ '^pg_' and n.nspname <> 'information_schema'`
@@ -72,7 +76,7 @@ export const listUserTables = (client: Client): Promise<string[]> =>
 export async function findTable(
   client: Client,
   typed: string,
-  event: TriggerEvent = 'insert',
+  events: readonly TriggerEvent[] = ['insert'],
 ): Promise<TableInfo | undefined> {
   const [parts = []] = await queryColumn<string[]>(client, 'select parse_ident($1)', typed).catch(
     (error: { code?: string }) => {
@@ -96,7 +100,7 @@ export async function findTable(
       : all
   return name === undefined
     ? undefined
-    : (await client.query<TableInfo>(TABLE_INFO_SQL, [name, TRIGGER_EVENTS[event]])).rows[0]
+    : (await client.query<TableInfo>(TABLE_INFO_SQL, [name, toTriggerMask(events)])).rows[0]
 }
 
 /** Reads the descriptions of tables again in another session, which may quote names differently. */
@@ -157,6 +161,6 @@ const TABLE_INFO_SQL = `with recursive tree (oid) as (
     array(select distinct quote_ident(t.tgname) || case t.tgenabled when 'A' then ' (ENABLE ALWAYS)' else '' end from pg_trigger t
       where t.tgrelid in (table tree) and not t.tgisinternal and t.tgenabled in ('O', 'A') and t.tgtype & $2::int <> 0 order by 1) as triggers,
     array(select quote_ident(w.rulename) from pg_rewrite w
-      where w.ev_class = c.oid and (w.ev_type = '2' or w.ev_type = '3' and w.ev_enabled in ('O', 'A')) order by 1) as rules,
+      where w.ev_class = c.oid and (w.ev_type = '2' or (w.ev_type = '3' or w.ev_type = '4' and $2::int & ${TRIGGER_EVENTS.delete} <> 0) and w.ev_enabled in ('O', 'A')) order by 1) as rules,
     array(select distinct k.confrelid::regclass::text from pg_constraint k where k.contype = 'f' and k.conrelid in (table tree)) as references
   from pg_class c where c.oid = $1::regclass`

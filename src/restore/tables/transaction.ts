@@ -11,6 +11,7 @@ import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { toWalXid } from '../../postgres/replication/wal-files.ts'
 import { readJson } from '../../util/filesystem/durable-files.ts'
+import { type StagedRepair, type WriteMode, writeChanges } from '../changes/write-changes.ts'
 import { buildOwnerGrantSql, type TableDdl } from './ddl.ts'
 import { insertOutsideDefaults } from './changed-partitions.ts'
 import { getTargetOwner, INTO_HINT, type TableRestorePlan } from './choose-strategy.ts'
@@ -22,7 +23,7 @@ import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from '..
 import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import type { StagedRows } from './stage-rows.ts'
 import { changedRowsError, disableTriggers, findLiveTriggers, requireNoRelatedInserts } from './triggers.ts'
-import type { TriggerEvent } from './table-info.ts'
+import { writeSamples } from './sample-file.ts'
 
 export type CopiedTables = Omit<CopyBackResult, 'source' | 'instance'>
 
@@ -42,17 +43,14 @@ export interface TransactionOptions {
   beforeCommit(): Promise<void>
 }
 
-interface WriteTablesOptions extends TransactionOptions {
-  isSuperuser: boolean
-  /** `update` for a revert. */
-  event: TriggerEvent
-  /** True if the session cannot turn triggers off, so that they must be disabled on the tables. */
-  altersTriggers: boolean
+interface WriteTablesOptions extends TransactionOptions, WriteMode {
+  /** The changes to undo in live tables, after `all` are written. */
+  repair?: StagedRepair
   /**
    * The losses in other tables. They are part of the receipt, because a retry after the commit could no longer detect
    * them.
    */
-  losses: Pick<CopiedTables, 'warnings' | 'relatedTables'>
+  losses: Pick<CopiedTables, 'warnings' | 'relatedTables' | 'notes'>
   largeObjects: LargeObjectPlan
 }
 
@@ -66,11 +64,12 @@ export async function writeTables(
   options: WriteTablesOptions,
 ): Promise<CopiedTables> {
   const { live } = sessions
-  const { largeObjects } = options
-  await live.query('begin')
+  const { largeObjects, repair } = options
+  // Each statement must see the rows that were committed before its locks.
+  await live.query('begin isolation level read committed')
 
   // Large objects come first, because no table is locked yet, and a trigger may read them.
-  const [fallbackOwner = ''] = all.map(({ plan }) => getTargetOwner(plan))
+  const [fallbackOwner = repair?.tables[0]?.existing.bareOwner ?? ''] = all.map(({ plan }) => getTargetOwner(plan))
   const objectWarnings = await createLargeObjects(sessions, largeObjects.missing, fallbackOwner)
 
   const revokes: string[] = []
@@ -85,16 +84,11 @@ export async function writeTables(
   }
   const exclusions = all.flatMap((table) => table.exclusions)
   await changeExclusions(live, 'add', exclusions)
-  const enableTriggers = options.altersTriggers
-    ? await disableTriggers(
-        live,
-        all.map(({ plan }) => plan),
-        options.event,
-      )
-    : []
+  const enableTriggers = options.altersTriggers ? await disableTriggers(live, listLiveTables(all), ['insert']) : []
   const copied = await writeRows(live, all, options)
   for (const sql of enableTriggers) await live.query(sql)
   if (options.triggers) await requireSameRows(live, all, copied, options)
+  if (repair) revokes.push(...(await addRepair(live, repair, options, copied)))
   await requireLargeObjects(sessions, largeObjects)
   copied.warnings.push(...largeObjects.warnings, ...objectWarnings)
   if (largeObjects.missing.length > 0) copied.largeObjects = largeObjects.missing.length
@@ -116,6 +110,23 @@ export async function writeTables(
   }
   await live.query([...revokes, 'set local statement_timeout = 0', 'commit'].join('; '))
   return copied
+}
+
+/** A new table gets its triggers after its rows, so only these tables have triggers that fire. */
+const listLiveTables = (all: readonly PreparedTable[]) =>
+  all.flatMap(({ plan }) => (plan.way === 'merge' ? [plan.existing] : []))
+
+/** Undoes the changes, and adds the outcome to `copied`. Returns the statements that revoke temporary privileges. */
+async function addRepair(live: Client, repair: StagedRepair, mode: WriteMode, copied: CopiedTables) {
+  const { tables, warnings, notes, conflicts, revokes } = await writeChanges(live, repair, mode)
+  copied.tables.push(...tables)
+  copied.warnings.push(...warnings)
+  if (notes.length > 0) copied.notes = [...(copied.notes ?? []), ...notes]
+  if (conflicts.length > 0) {
+    await writeSamples(repair.dir, conflicts)
+    copied.samplesDir = repair.dir
+  }
+  return revokes
 }
 
 /**
@@ -146,13 +157,12 @@ async function applyAccess(live: Client, prepared: PreparedTable): Promise<Warni
 async function writeRows(
   live: Client,
   all: readonly PreparedTable[],
-  { isSuperuser, triggers, losses, event }: WriteTablesOptions,
+  { isSuperuser, triggers, losses }: WriteTablesOptions,
 ) {
-  const copied: CopiedTables = { ...losses, tables: [] }
+  const copied: CopiedTables = { ...losses, warnings: [...losses.warnings], tables: [] }
   const owners = all.map(({ plan }) => getTargetOwner(plan))
   for (const [at, { plan, rows }] of all.entries()) {
     const { table, target } = plan
-    const method = event === 'update' ? 'revert' : plan.way
     const owner = getTargetOwner(plan)
     const options = { enableTriggers: isSuperuser && triggers, bypassPolicies: isSuperuser && forcesPolicies(plan) }
     let written = 0
@@ -165,14 +175,12 @@ async function writeRows(
     if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
     const skipped = rows.reduce((sum, { count }) => sum + count, 0) - written
     const reason = 'a live row has the same unique value'
-    if (skipped > 0 && method === 'revert')
-      copied.notes = [`${plural(skipped, 'row')} of ${target} had been edited or deleted since, and stayed so`]
-    else if (skipped > 0)
+    if (skipped > 0)
       copied.warnings.push({
         id: 'not-restored',
         message: `${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`,
       })
-    copied.tables.push({ name: table.name, target, method, rows: written })
+    copied.tables.push({ name: table.name, target, method: plan.way, rows: written })
   }
   return copied
 }
@@ -189,7 +197,7 @@ async function requireSameRows(
   { tables, relatedTables = [] }: CopiedTables,
   { isSuperuser }: WriteTablesOptions,
 ): Promise<void> {
-  const triggers = findLiveTriggers(all.map(({ plan }) => plan))
+  const triggers = findLiveTriggers(listLiveTables(all))
   if (triggers.names.length === 0) return
   for (const { plan, rows } of all)
     for (const { findDifferences } of rows) {

@@ -6,8 +6,7 @@ import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
-import type { TableRestorePlan } from './choose-strategy.ts'
-import { TRIGGER_EVENTS, type TriggerEvent } from './table-info.ts'
+import { type TableInfo, type TriggerEvent, toTriggerMask } from './table-info.ts'
 
 /**
  * Disables the triggers of the live tables, which their owner may do without being a superuser. Other sessions
@@ -17,13 +16,13 @@ import { TRIGGER_EVENTS, type TriggerEvent } from './table-info.ts'
  */
 export async function disableTriggers(
   live: Client,
-  plans: readonly TableRestorePlan[],
-  event: TriggerEvent,
+  tables: readonly TableInfo[],
+  events: readonly TriggerEvent[],
 ): Promise<string[]> {
   const { rows } = await live.query<{ table: string; name: string }>(
     `select tgrelid::regclass::text as table, quote_ident(tgname) as name from pg_trigger
-     where tgrelid = any($1::regclass[]) and not tgisinternal and tgenabled = 'O' and tgtype & ${TRIGGER_EVENTS[event]} <> 0`,
-    [plans.flatMap((plan) => (plan.way === 'merge' ? plan.existing.tree : []))],
+     where tgrelid = any($1::regclass[]) and not tgisinternal and tgenabled = 'O' and tgtype & ${toTriggerMask(events)} <> 0`,
+    [tables.flatMap(({ tree }) => tree)],
   )
   for (const { table, name } of rows) await live.query(`alter table only ${table} disable trigger ${name}`)
   return rows.map(({ table, name }) => `alter table only ${table} enable trigger ${name}`)
@@ -35,9 +34,8 @@ interface LiveTriggers {
   next: string
 }
 
-/** Returns the triggers of the live tables. A new table gets its triggers after its rows. */
-export function findLiveTriggers(plans: readonly TableRestorePlan[]): LiveTriggers {
-  const tables = plans.flatMap((plan) => (plan.way === 'merge' ? [plan.existing] : []))
+/** Returns the triggers of the live tables. */
+export function findLiveTriggers(tables: readonly TableInfo[]): LiveTriggers {
   const into = 'add --into NAME to get the rows in a new table'
   return {
     names: tables.flatMap(({ name, triggers }) => triggers.map((trigger) => `${trigger} on ${name}`)),
@@ -49,9 +47,9 @@ export function findLiveTriggers(plans: readonly TableRestorePlan[]): LiveTrigge
 }
 
 /** Builds the error for rows that are missing or have other values after the triggers have fired. */
-export const changedRowsError = (table: string, count: number, triggers: LiveTriggers) =>
+export const changedRowsError = (table: string, count: number | undefined, triggers: LiveTriggers) =>
   errors.sourceUnfit(
-    `Cannot copy ${table} back, and no row was written: ${plural(count, 'row')} would be missing or differ from the backup. These triggers can change or displace rows: ${triggers.names.join(', ')}`,
+    `Cannot copy ${table} back, and no row was written: ${count ? plural(count, 'row') : 'some rows'} would be missing or differ from the backup. These triggers can change or displace rows: ${triggers.names.join(', ') || 'those of foreign keys'}`,
     { object: table, next: triggers.next },
   )
 

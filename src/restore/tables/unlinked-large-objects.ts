@@ -26,20 +26,18 @@ export interface UnlinkedObjects {
   remarks: string[]
 }
 
-type Scope = TableRestoreScope & { revert?: object }
-
 /**
  * Finds the unlinked objects of the live tables that `plans` merge into. With a condition, only the objects of the
  * matching rows of the backup count. Finds none for a revert or an undo, which are limited to their own changes.
  */
 export async function findUnlinkedObjects(
   sessions: TableRestoreSessions,
-  scope: Scope,
+  scope: TableRestoreScope,
   plans: readonly TableRestorePlan[],
 ): Promise<UnlinkedObjects> {
   const { restored, live } = sessions
   const found: UnlinkedObjects = { ids: [], warnings: [], remarks: [] }
-  if (scope.revert || scope.undo || !(await hasLargeObjects(restored))) return found
+  if (scope.changeSet || !(await hasLargeObjects(restored))) return found
 
   for (const plan of plans.filter((plan) => plan.way === 'merge')) {
     const liveColumns = await queryColumn(live, LARGE_OBJECT_COLUMNS_SQL, [plan.target])
@@ -89,7 +87,7 @@ async function listDanglingIds(sessions: TableRestoreSessions, { existing }: Mer
 /** Returns those of `ids` that the restored rows which match the condition refer to, or all without a condition. */
 async function selectMatchingIds(
   { restored }: TableRestoreSessions,
-  scope: Scope,
+  scope: TableRestoreScope,
   { table }: MergePlan,
   column: string,
   ids: number[],

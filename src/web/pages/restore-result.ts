@@ -1,7 +1,7 @@
 /** Renders the results of restores to a new instance and of copy-backs, with the forms for the next steps. */
 import { html } from 'ghtml'
 import type { CopyBackResult, LostDependents, RecoveryReport, RestoreReport } from '../../contract/results.ts'
-import { formatShortList, formatStopPosition, plural } from '../../core/format.ts'
+import { capitalize, formatShortList, formatStopPosition, plural } from '../../core/format.ts'
 import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { bulletList, figureList, notice, panel, paragraphs, renderTextTable, renderTime } from './components.ts'
@@ -13,9 +13,11 @@ import {
   listPreviewRemarks,
   listPreviewTriggers,
   listTablesToCopyBack,
+  nameSample,
+  type SampleRows,
   tabulatePreview,
 } from '../../contract/table-preview.ts'
-import { describeCandidate } from '../../contract/undo.ts'
+import { describeCandidate, nameTransactions } from '../../contract/undo.ts'
 import { canReadRows } from '../roles.ts'
 import { tableHistoryUrl } from './table-changes.ts'
 
@@ -30,32 +32,29 @@ export function renderRestoreResult(
   context: FormContext,
 ): string {
   if (result === undefined) return ''
-  if (type === 'copyBack') return renderCopyBackResult(result as CopyBackResult, input, context)
+  if (type === 'copyBack')
+    return [
+      ...(samples ?? []).map(renderRows),
+      renderSamples(result as CopyBackResult, samples, context),
+      renderCopyBackResult(result as CopyBackResult, input, context),
+    ].join('')
   const report = result as InstanceReport
   if (type !== 'pointInTimeRecovery' && (type !== 'restore' || report.target !== 'new-instance')) return ''
   return (
-    renderPreview(report, input, samples, context) +
-    renderRevertOffers(report, input, context) +
+    renderPreview(report, input, samples) +
     renderCopyBackOffer(report, input, context) +
+    renderSamples(report, samples, context) +
     renderInstanceReport(report, context)
   )
 }
 
 /** Renders what a copy-back would change. The notes belong here, because they say which recovery point was chosen. */
-function renderPreview(
-  report: InstanceReport,
-  input: RunInput,
-  samples: RunDescription['samples'],
-  { person }: FormContext,
-): string {
-  const { source, tables = [], notes = [], undo, samplesDir } = report
+function renderPreview(report: InstanceReport, input: RunInput, samples: RunDescription['samples']): string {
+  const { source, tables = [], notes = [], undo } = report
   const [first] = tables.filter(hasPreview)
   if (!first) return tables.length > 0 && notes.length > 0 ? notice('info', undefined, paragraphs(notes)) : ''
   const remarks = listPreviewRemarks(tables)
   const history = html`<p><a href="${tableHistoryUrl(source, first.name)}">Choose another ${undo ? 'transaction' : 'backup'} of ${first.name}</a></p>`
-  const unavailable = canReadRows(person)
-    ? 'The sample rows are gone, or are on the disk of another host.'
-    : 'Only an admin can see sample rows.'
   return [
     undo ? notice('info', undefined, html`<p><b>${describeCandidate(undo)}.</b></p>`) : '',
     panel('What a copy-back changes', renderTextTable('Rows', tabulatePreview(tables, report))),
@@ -64,12 +63,40 @@ function renderPreview(
       input['where'] === undefined ? '' : html`<p>Condition: <code>${String(input['where'])}</code></p>`,
       paragraphs([...notes, ...describeUnknownRows(report, listTablesToCopyBack(tables).length === 0)]),
       history,
-      samplesDir && !samples ? html`<p class="quiet">${unavailable}</p>` : '',
     ]),
-    ...(samples ?? []).map(({ table, columns, rows }) =>
-      panel(`Sample of ${table}`, renderTextTable(`Sample of ${table}`, [columns, ...rows])),
-    ),
+    ...(samples ?? []).filter(isConflicts).map(renderRows),
   ].join('')
+}
+
+const isConflicts = ({ kind }: SampleRows): boolean => kind === 'conflicts'
+
+/** The number of conflicts that are visible without a click, so that the forms stay near. */
+const OPEN_ROWS = 10
+
+function renderRows(sample: SampleRows): string {
+  const { columns, rows, file } = sample
+  const title = capitalize(nameSample(sample))
+  const rest = renderTextTable(`More ${nameSample(sample)}`, [columns, ...rows.slice(OPEN_ROWS)])
+  return panel(title, [
+    renderTextTable(title, [columns, ...rows.slice(0, OPEN_ROWS)]),
+    rows.length > OPEN_ROWS
+      ? html`<details><summary>Show ${plural(rows.length - OPEN_ROWS, 'more line')}</summary>!${rest}</details>`
+      : '',
+    file ? html`<p>The worker has the complete list in <code>${file}</code>.</p>` : '',
+  ])
+}
+
+/** Renders the sample rows, or says why this user sees neither samples nor conflicts. */
+function renderSamples(
+  { samplesDir }: { samplesDir?: string },
+  samples: RunDescription['samples'],
+  { person }: FormContext,
+): string {
+  if (samples) return samples.flatMap((sample) => (isConflicts(sample) ? [] : renderRows(sample))).join('')
+  const unavailable = canReadRows(person)
+    ? 'The sample rows and conflicts are gone, or are on the disk of another host.'
+    : 'Only an admin can see sample rows and conflicts.'
+  return samplesDir ? html`<p class="quiet">${unavailable}</p>` : ''
 }
 
 function renderInstanceReport(report: InstanceReport, context: FormContext): string {
@@ -79,7 +106,7 @@ function renderInstanceReport(report: InstanceReport, context: FormContext): str
     [
       'Recovery point',
       report.undo
-        ? `The state before transaction ${report.undo.xid}`
+        ? html`The state before ${nameTransactions(report.undo)}`
         : html`<code>${'base' in report ? report.base : report.id}</code>!${repository && html` <span class="quiet">in ${repository}</span>`}`,
     ],
   ]
@@ -121,7 +148,20 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   const tables = (report.tables ?? []).filter(hasPreview)
   if (tables.length === 0) return ''
   const offered = listTablesToCopyBack(tables)
-  const choices = offered.map((name) => renderOffer('tables[]', name, html`<b>${name}</b>`, ''))
+  const choices = tables
+    .filter(({ isUnchanged }) => !isUnchanged)
+    .map(({ name, isLeftOut, isUnconnected }) => {
+      const mark = isLeftOut
+        ? 'only got new rows, which are removed if you select it'
+        : isUnconnected && 'no foreign key connects it'
+      return renderOffer(
+        'tables[]',
+        name,
+        html`<b>${name}</b>!${mark && html` <span class="quiet">${mark}</span>`}`,
+        '',
+        !isLeftOut,
+      )
+    })
   const triggers = listPreviewTriggers(tables).join(', ')
   if (triggers) choices.push(checkbox('triggers', `Do not fire these triggers: ${triggers}`, 'false'))
   if (report.dependents) {
@@ -152,26 +192,13 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
   ])
 }
 
-/** Renders a form for each table in which the undone transaction has changed values. */
-function renderRevertOffers({ source, undo }: InstanceReport, { reason = '' }: RunInput, context: FormContext): string {
-  const panels = undo?.changed?.map(({ table, columns }) => {
-    const request = { source, tables: JSON.stringify([table]), undo: String(undo.xid), reason: String(reason) }
-    const choices = columns.map((name) => renderOffer('revert[]', name, html`<b>${name}</b>`, '')).join('')
-    return panel(
-      `Changed columns of ${table}`,
-      startForm(context, 'restore', 'Preview the old values', request, choices) || bulletList(columns),
-    )
-  })
-  return panels?.join('') ?? ''
-}
-
 /** Renders the form that repeats a table restore, and loads the rows that the live tables still have too. */
 function renderAllRowsForm(report: InstanceReport, { tables, reason = '' }: RunInput, context: FormContext): string {
   const recoveryPoint = 'base' in report ? report.base : report.id
   const request = {
     source: report.source,
-    ...(report.undo ? { undo: String(report.undo.xid) } : { recoveryPoint }),
-    tables: JSON.stringify(tables),
+    ...(report.undo ? { undo: JSON.stringify(report.undo.undo) } : { recoveryPoint }),
+    ...(tables !== undefined && { tables: JSON.stringify(tables) }),
     reason: String(reason),
     allRows: 'true',
   }
@@ -179,8 +206,8 @@ function renderAllRowsForm(report: InstanceReport, { tables, reason = '' }: RunI
   return startForm(context, 'restore', 'Restore all rows first', request, explanation, 'second')
 }
 
-const renderOffer = (name: string, value: string, title: string, details: string): string =>
-  html`<div class="offer"><label class="choice"><input type="checkbox" name="${name}" value="${value}" checked><span>!${title}</span></label>!${details}</div>`
+const renderOffer = (name: string, value: string, title: string, details: string, isChecked = true): string =>
+  html`<div class="offer"><label class="choice"><input type="checkbox" name="${name}" value="${value}"${isChecked ? ' checked' : ''}><span>!${title}</span></label>!${details}</div>`
 
 const renderDependents = ({ dependents = [], dependentsSql }: LostDependents): string =>
   html`!${bulletList(dependents)}<details><summary>Show their SQL</summary><pre>${dependentsSql}</pre></details>`

@@ -1,0 +1,268 @@
+/** Turns the row versions of a replay into the change set that a request selects. */
+import { createReadStream } from 'node:fs'
+import { rm } from 'node:fs/promises'
+import type { UndoneTransaction } from '../../contract/undo.ts'
+import { errors } from '../../core/errors.ts'
+import { unquoteKeywords } from '../../core/sql-lexer.ts'
+import {
+  type TableRestoreDatabases,
+  withLiveSession,
+  withRestoredSession,
+} from '../../postgres/restore/restore-sessions.ts'
+import type { Client } from '../../postgres/restore/session-queries.ts'
+import { copyIntoRestored } from '../../postgres/restore/write-restored.ts'
+import { findMergeProblem } from '../tables/choose-strategy.ts'
+import { matchCondition } from '../tables/condition.ts'
+import { type LiveForeignKey, listOutgoingKeys } from '../tables/related-tables.ts'
+import { resolveRevertedColumns } from '../tables/revert.ts'
+import { createTempTable, saveRows } from '../tables/row-files.ts'
+import { findTable, pickColumns, type TableInfo } from '../tables/table-info.ts'
+import type { CapturedChanges, CapturedTable } from './captured-changes.ts'
+import {
+  type ChangeSet,
+  combineVersions,
+  digestFieldsSql,
+  expandFieldsSql,
+  listPositions,
+  summarizeChanges,
+  type TableChanges,
+} from './change-set.ts'
+
+/** The instance with the definitions from before the mistake, and the part of the mistake to undo. */
+export interface ChangeRequest extends Pick<TableRestoreDatabases, 'restored' | 'live' | 'signal'> {
+  /** A private folder that lives as long as the instance. */
+  dir: string
+  /** The tables as the user typed them. `where` and `revert` apply to them. */
+  tables: readonly string[]
+  where?: string
+  revert?: readonly string[]
+  /** If false, the other tables are left out. */
+  relatedTables?: boolean
+}
+
+/** A captured table while its rows are selected. */
+interface Entry {
+  captured: CapturedTable
+  table: TableInfo
+  /** The temporary table with its changes. */
+  rows: string
+  isNamed: boolean
+  /** The foreign keys to changed tables. */
+  parents: { key: LiveForeignKey; parent: Entry }[]
+}
+
+/**
+ * Builds the change set, and loads the old rows of those tables into the instance that may have to be created.
+ *
+ * @returns Also the columns that the whole mistake has changed, and the qualified names of the requested tables.
+ * @throws NOT_FOUND if a requested table did not exist before the mistake.
+ * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
+ */
+export async function prepareChanges(request: ChangeRequest, captured: CapturedChanges & { dir: string }) {
+  const { dir, signal, where, revert, relatedTables } = request
+  const isPartial = where !== undefined || revert !== undefined || relatedTables === false
+  const changed: NonNullable<UndoneTransaction['changed']> = []
+  const tables: TableChanges[] = []
+  const loads: { table: TableChanges; path: string }[] = []
+
+  const named = await withRestoredSession(request.restored, signal, async (restored) => {
+    const named = await Array.fromAsync(request.tables, (typed) => requireTable(restored, typed))
+    const entries = await readEntries(restored, captured, named)
+    const whole = await Array.fromAsync(entries, ({ captured, rows }) => summarizeChanges(restored, captured, rows))
+    for (const [index, { changed: columns }] of whole.entries())
+      if (columns.length > 0) changed.push({ table: entries[index]?.captured.name ?? '', columns })
+    if (isPartial) await narrowChanges(restored, request, entries)
+
+    const unmergeable = await listUnmergeable(request, entries)
+    for (const [index, entry] of entries.entries()) {
+      const { name, columns, key, ddl } = entry.captured
+      const summary = (!isPartial && whole[index]) || (await summarizeChanges(restored, entry.captured, entry.rows))
+      const isUntouched = Object.values(summary.counts).every((count) => count === 0) && (isPartial || !ddl)
+      const kept = `select * from ${entry.rows} s where ${['s.is_selected', ...listNeededParents(entry, entries, isPartial)].join(' or ')}`
+      const table = { name, columns, key, ddl, ...summary, path: await saveRows(restored, `(${kept})`, dir) }
+      const isWhole = captured.wholeTables.includes(name)
+      const isLoaded = !isUntouched && (ddl !== undefined || unmergeable.includes(entry))
+      const loaded = isWhole || (isLoaded && (ddl === 'dropped' || ddl === 'altered')) ? 'all' : undefined
+      tables.push({
+        ...table,
+        isUntouched,
+        isReferring: isPartial && !entry.isNamed,
+        loaded: loaded ?? (isLoaded ? 'changed' : undefined),
+      })
+      if (!isLoaded || isWhole) continue
+      const oldRows = expandFieldsSql(table, 's.before', `${entry.rows} s where s.before is not null`)
+      loads.push({ table, path: await saveRows(restored, `(select * from ${oldRows})`, dir) })
+    }
+    markTables(entries, tables)
+    return named.flatMap(({ tree }) => tree.map(unquoteKeywords))
+  })
+
+  // The session above never commits, because its temporary objects are large.
+  await withRestoredSession(request.restored, signal, async (restored) => {
+    for (const { table, path } of loads) {
+      const { name } = await requireTable(restored, table.name)
+      await restored.query('begin')
+      await copyIntoRestored(restored, {
+        table: name,
+        ownerOf: name,
+        columns: table.columns,
+        text: createReadStream(path),
+      })
+      await restored.query('commit').finally(() => rm(path))
+    }
+  })
+  const changeSet: ChangeSet = {
+    tables,
+    isPartial,
+    wholeTables: captured.wholeTables,
+    definitions: isPartial ? [] : captured.definitions,
+  }
+  return { changeSet, changed, named }
+}
+
+async function requireTable(restored: Client, typed: string): Promise<TableInfo> {
+  const table = await findTable(restored, typed)
+  if (table) return table
+  throw errors.notFound(`Before the mistake, the database had no table ${typed} whose rows are in the WAL`, {
+    object: typed,
+    next: 'use the name that it had then. For an unlogged table, leave out --undo',
+  })
+}
+
+/** Combines the versions of each table, and sorts each table after the tables that it refers to. */
+async function readEntries(restored: Client, captured: CapturedChanges & { dir: string }, named: readonly TableInfo[]) {
+  const entries: Entry[] = []
+  for (const each of captured.tables) {
+    const table = await requireTable(restored, each.name)
+    const isNamed = named.some(
+      ({ name, tree }) => tree.includes(table.name) || (table.isPartitioned && table.tree.includes(name)),
+    )
+    entries.push({
+      captured: each,
+      table,
+      isNamed,
+      rows: await combineVersions(restored, each, captured.dir),
+      parents: [],
+    })
+  }
+  for (const entry of entries)
+    for (const key of await listOutgoingKeys(restored, entry.table.name)) {
+      const parent = entries.find(({ table }) => (table.isPartitioned ? table.tree : [table.name]).includes(key.parent))
+      if (parent) entry.parents.push({ key, parent })
+    }
+
+  const pending = new Set(entries.toSorted((a, b) => Number(b.isNamed) - Number(a.isNamed)))
+  const take = (entry: Entry): Entry[] =>
+    pending.delete(entry) ? [...entry.parents.flatMap(({ parent }) => take(parent)), entry] : []
+  return [...pending].flatMap(take)
+}
+
+/** Selects the requested rows and columns of the named tables, and the changed rows that refer to those rows. */
+async function narrowChanges(restored: Client, request: ChangeRequest, entries: readonly Entry[]): Promise<void> {
+  const { where, revert, relatedTables } = request
+  for (const entry of entries) {
+    const { captured, table, rows, isNamed } = entry
+    if (!isNamed) await restored.query(`update ${rows} set is_selected = false`)
+    if (isNamed && where !== undefined) await deselectOthers(restored, request, entry)
+    if (!isNamed || !revert) continue
+    const { columns } = await resolveRevertedColumns(restored, table, revert, 'leave out --revert to undo all changes')
+    const reverted = listPositions(captured, columns)
+    const values = listPositions(captured, captured.columns).map(
+      (at) => `${reverted.includes(at) ? 'before' : 'after'}[${at}]`,
+    )
+    await restored.query(`update ${rows} set before = array[${values.join(', ')}] where num_nulls(before, after) = 0;
+      update ${rows} set is_selected = false where (before <> after) is not true`)
+  }
+  if (revert || relatedTables === false) return
+
+  const statements = entries.flatMap(({ captured, rows, parents }) =>
+    parents.flatMap(({ key, parent }) =>
+      ['before', 'after'].map(
+        (
+          row,
+        ) => `update ${rows} s set is_selected = true where not s.is_selected and s.before is distinct from s.after and s.${row} is not null
+          and ${digestFieldsSql(`s.${row}`, listPositions(captured, key.columns))} in (
+            select ${digestFieldsSql(`p.${row}`, listPositions(parent.captured, key.referencedColumns))} from ${parent.rows} p
+            where p.is_selected and p.${row} is not null)`,
+      ),
+    ),
+  )
+  const addsRows = async (sql: string) => Boolean((await restored.query(sql)).rowCount)
+  while ((await Array.fromAsync(statements, addsRows)).includes(true));
+}
+
+/** Tests the condition on the old rows, and on the rows that the mistake inserted. */
+async function deselectOthers(restored: Client, request: ChangeRequest, { captured, table, rows }: Entry) {
+  const typed = await createTempTable(restored, `(like ${table.name} including generated, holdfast_id int8)`)
+  const values = listPositions(captured, captured.columns).map((at) => `(coalesce(before, after))[${at}]`)
+  const path = await saveRows(
+    restored,
+    `(select ${[...values, 'id'].join(', ')} from ${rows} where is_selected)`,
+    request.dir,
+  )
+  const columns = [...captured.columns, 'holdfast_id']
+  await copyIntoRestored(restored, { table: typed, ownerOf: table.name, columns, text: createReadStream(path) })
+  await rm(path)
+  const matches = await matchCondition(restored, table, request, `${typed} t`)
+  await restored.query(
+    `update ${rows} s set is_selected = false where not exists (select from ${typed} t where t.holdfast_id = s.id and ${matches})`,
+  )
+}
+
+/** Returns conditions for the changed rows `s` that selected rows refer to. A live row with such a key may be another row. */
+function listNeededParents(entry: Entry, entries: readonly Entry[], isPartial: boolean): string[] {
+  return (isPartial ? entries : []).flatMap((child) =>
+    child.parents.flatMap(({ key, parent }) =>
+      parent === entry
+        ? `s.before is distinct from s.after and ${digestFieldsSql('s.before', listPositions(entry.captured, key.referencedColumns))} in (
+            select ${digestFieldsSql('c.before', listPositions(child.captured, key.columns))} from ${child.rows} c where c.is_selected)`
+        : [],
+    ),
+  )
+}
+
+/** Lists the tables whose live definition cannot take the old rows, or has other partitions. None if it is unreachable. */
+async function listUnmergeable({ live, signal }: ChangeRequest, entries: readonly Entry[]): Promise<Entry[]> {
+  const check = async (client: Client) => {
+    const found = await Array.fromAsync(entries, async (entry) => {
+      const { table, captured } = entry
+      const existing = await findTable(client, table.name)
+      const lacksPartition = table.isPartitioned && table.tree.some((name) => !existing?.tree.includes(name))
+      const columns = pickColumns(table, captured.columns)
+      return existing && (lacksPartition || findMergeProblem({ columns }, existing)) ? entry : []
+    })
+    return found.flat()
+  }
+  return live()
+    .then((connection) => withLiveSession(connection, signal, check))
+    .catch(() => [])
+}
+
+/** Sets `isLeftOut` and `isUnconnected`. `tables` has the order of `entries`. */
+function markTables(entries: readonly Entry[], tables: readonly TableChanges[]): void {
+  const getChanges = (entry: Entry) => tables[entries.indexOf(entry)] as TableChanges
+  const touched = entries.filter((entry) => !getChanges(entry).isUntouched)
+  const hasOnlyInserts = ({ counts, ddl }: TableChanges) => !ddl && counts.deleted + counts.updated === 0
+
+  // Rows that refer to removed rows must go with them.
+  const isImport = touched.every((entry) => hasOnlyInserts(getChanges(entry)))
+  const losesRows = (entry: Entry) => getChanges(entry).counts.inserted > 0 && !getChanges(entry).isLeftOut
+  for (const entry of touched) {
+    const isNeeded =
+      isImport || entry.isNamed || entry.parents.some(({ parent }) => parent !== entry && losesRows(parent))
+    getChanges(entry).isLeftOut = hasOnlyInserts(getChanges(entry)) && !isNeeded
+  }
+
+  const connect = (start: readonly Entry[]) => {
+    const group = new Set(start)
+    const refersTo = (child: Entry, other: Entry) => child.parents.some(({ parent }) => parent === other)
+    for (const member of group)
+      for (const other of touched) if (refersTo(member, other) || refersTo(other, member)) group.add(other)
+    return group
+  }
+  const included = touched.filter((entry) => !getChanges(entry).isLeftOut)
+  const named = included.filter(({ isNamed }) => isNamed)
+  const [main] =
+    named.length > 0 ? [connect(named)] : included.map((entry) => connect([entry])).sort((a, b) => b.size - a.size)
+  for (const entry of included) getChanges(entry).isUnconnected = !main?.has(entry)
+}

@@ -1,0 +1,112 @@
+/** Builds the statements that write the decided rows, and the steps that check what the triggers have made of them. */
+import { listPositions } from './change-set.ts'
+import { type DecisionStep, findSide, hasChanged, lookUpRows, pickTypes, type RepairedTable } from './decide-changes.ts'
+import { formatOnly, nameTempTable } from './lookups.ts'
+
+/** A statement that the owner of `tables` runs. It returns a row for each write that affected too few or too many rows. */
+export interface WriteStatement {
+  tables: RepairedTable[]
+  sql: string
+}
+
+interface Write {
+  table: RepairedTable
+  action: 'remove' | 'update' | 'insert'
+}
+
+/**
+ * Returns the statements in their order. One statement writes several tables, because foreign keys are checked at its
+ * end. So tables can refer to each other, a row can move from a removed parent to one that returns, and no action of a
+ * foreign key finds a row.
+ *
+ * @param tables - Parents precede their children.
+ */
+export function buildWriteStatements(tables: readonly RepairedTable[]): WriteStatement[] {
+  const included = tables.filter(({ isIncluded }) => isIncluded)
+  const list = (action: Write['action'], count: 'inserted' | 'updated' | 'deleted') =>
+    included.flatMap((table): Write[] => (table.changes.counts[count] > 0 ? [{ table, action }] : []))
+  const removals = list('remove', 'inserted').reverse()
+  const updates = list('update', 'updated').filter(({ table }) => table.changes.changed.length > 0)
+  const inserts = list('insert', 'deleted')
+
+  // A statement has one owner. If rows refer to the rows of another owner, these are removed last.
+  const linksOwners = included.some(({ existing, parents }) =>
+    parents.some(({ other }) => other.bareOwner !== existing.bareOwner && findSide(included, other)),
+  )
+  if (linksOwners) {
+    const written = included.flatMap((table) => [...updates, ...inserts].filter((write) => write.table === table))
+    return [...written, ...removals].map((write) => combineWrites([write]))
+  }
+
+  // If possible, rows return after the removals. The cascade of a removed row could otherwise reach them by a reused value.
+  const movesRows = included.some((table) => table.parents.some(({ columns }) => hasChanged(table, columns)))
+  const phases = movesRows ? [[...removals, ...updates, ...inserts]] : [[...removals, ...updates], inserts]
+  return phases.flatMap((writes) =>
+    [...Map.groupBy(writes, ({ table }) => table.existing.bareOwner).values()].map(combineWrites),
+  )
+}
+
+/** The final query reads the results of the writes one after the other, which fixes their order. */
+function combineWrites(writes: readonly Write[]): WriteStatement {
+  const queries = writes.map((write, index) => `holdfast_${index} as (${buildWriteSql(write)} returning 1)`)
+  const checks = writes.map(
+    ({ table, action }, index) =>
+      `select where (select count(*) from holdfast_${index}) <> (select count(*) from ${table.decided} s where s.action = '${action}')`,
+  )
+  const tables = [...new Set(writes.map(({ table }) => table))]
+  return { tables, sql: `with ${queries.join(',\n')}\n${checks.join(' union all ')}` }
+}
+
+function buildWriteSql({ table, action }: Write): string {
+  const { changes, existing, decided } = table
+  const isOwnRow = `s.action = '${action}' and t.tableoid = s.relation and t.ctid = s.address`
+  if (action === 'remove') return `delete from ${formatOnly(existing)} t using ${decided} s where ${isOwnRow}`
+
+  const columns = pickTypes(table, action === 'update' ? changes.changed : changes.columns)
+  const [names, positions] = [columns.map(({ name }) => name), (name: string) => listPositions(changes, [name])[0]]
+  const convert = ({ name, type }: (typeof columns)[number]) =>
+    `(s.target[${positions(name)}] collate "default")::${type}`
+  if (action === 'insert')
+    return `insert into ${existing.name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value
+      select ${columns.map(convert).join(', ')} from ${decided} s where s.action = 'insert' order by s.id`
+
+  const assignments = columns.map((column) => {
+    const at = positions(column.name)
+    return `${column.name} = case when s.target[${at}] is distinct from s.current[${at}] then ${convert(column)} else t.${column.name}::${column.type} end`
+  })
+  return `update ${formatOnly(existing)} t set ${assignments.join(', ')} from ${decided} s where ${isOwnRow}`
+}
+
+/**
+ * Returns the steps that compare the written rows with their targets. A trigger may have changed them, for example by
+ * counting the rows that returned.
+ *
+ * @returns In `correction`, a table whose `decided` rows have the action `update` if a value must be set again, and
+ *   `insert` if the row is missing. {@link buildWriteStatements} writes only the former.
+ */
+export function buildCheckSteps(table: RepairedTable): { steps: DecisionStep[]; correction: RepairedTable } {
+  const { changes } = table
+  const decided = nameTempTable()
+
+  // A value that was already back counts too, because a trigger would move it again.
+  const isKept = changes.key.length > 0 ? 's.is_done and s.is_selected and s.target = s.current' : 'false'
+  const written = `select * from ${table.decided} s where s.action in ('insert', 'update') or ${isKept}`
+  const { lookup, identify } = lookUpRows(table, `select s.target from (${written}) s`)
+  const values = listPositions(changes, changes.columns).map(
+    (at) =>
+      `case when s.after is null or s.before[${at}] is distinct from s.after[${at}] and s.target[${at}] is not distinct from s.before[${at}]
+        then s.target[${at}] else f.fields[${at}] end`,
+  )
+  const compared = `select s.id, f.relation, f.address, f.fields as current, array[${values.join(', ')}]::text[] as target
+    from (${written}) s left join (select distinct on (id) * from ${lookup.into}) f on f.id = ${identify('s.target')}`
+  const steps = [
+    lookup,
+    `create table ${decided} as select *, case when address is null then 'insert' else 'update' end as action
+      from (${compared}) c where address is null or target <> current`,
+    `analyze ${decided}`,
+  ]
+
+  const changed = pickTypes(table, changes.columns).flatMap(({ name, isFixed }) => (isFixed ? [] : name))
+  const counts = { deleted: 0, updated: 1, inserted: 0 }
+  return { steps, correction: { ...table, decided, changes: { ...changes, changed, counts } } }
+}
