@@ -61,7 +61,7 @@ export async function startIfWaiting(record: InstanceRecord, context?: DriverCon
 
 /**
  * Stops the server of a preview, unless it is in use, or was kept or changed. A failure is only logged, because the
- * expiry timer tries again.
+ * periodic cleanup tries again.
  */
 export async function stopIfUnused(dir: string): Promise<void> {
   const stop = async (record: InstanceRecord | undefined) => {

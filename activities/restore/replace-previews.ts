@@ -49,7 +49,7 @@ const replaces = ({ instance, preview, isOnDemand }: InstanceRecord, other: Inst
   Date.parse(other.createdAt) < Date.parse(preview.startedAt) &&
   (!isOnDemand || other.isOnDemand === true)
 
-/** Lists the instances of the open copy-backs to a source, including those that wait for a confirmation or a lock. */
+/** Lists the instances of the open copy-backs to a source, even if they wait for a confirmation or a lock. */
 function listCopyBackInstances({ client }: Services, source: string): Promise<unknown[]> {
   return client.withDeadline(Date.now() + LIST_TIMEOUT_MS, async () => {
     const query = "WorkflowType = 'copyBack' AND ExecutionStatus = 'Running'"

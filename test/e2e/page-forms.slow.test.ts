@@ -213,6 +213,9 @@ describe('with a real source', () => {
     expect(await count('orders_before')).toBe(100)
 
     await tab.goto(restoreUrl)
+    await submit('Start and keep')
+    await see('no longer expires.')
+    await tab.goto(restoreUrl)
     await tab.getByRole('checkbox', { name: /^public.lines/ }).uncheck()
     await submit('Copy back to the live database')
     await submit('Yes, copy it back')

@@ -57,7 +57,7 @@ const adaptConfig = (file: string, address: string): Promise<void> =>
     delete sources['holdfast-config']
   })
 
-/** Returns the path of the command's log. Its temporary files are beside the configuration file. */
+/** Returns the path of the command's log. Its temporary files are in the directory of `file`. */
 async function startCommand(file: string, command: string, ...options: string[]): Promise<string> {
   const dir = dirname(file)
   const logFile = join(dir, `${command}.log`)

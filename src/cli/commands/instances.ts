@@ -62,7 +62,7 @@ export function addInstanceCommands(program: CliCommand): void {
     .handle((context, values) => (values['keptDatabases'] ? printKeptDatabases : printInstances)(context, values))
   instances
     .command('keep <source> <instance>')
-    .description('keep a restored instance until it is discarded, and start the server of a preview')
+    .description('keep a restored instance until it is discarded, and start a waiting one')
     .option(...HOST_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())

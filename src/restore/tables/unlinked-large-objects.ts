@@ -18,7 +18,7 @@ import { getCondition, type TableRestoreScope } from './select-rows.ts'
 
 /** The large objects that live rows refer to, and that the live database lacks. */
 export interface UnlinkedObjects {
-  /** The OIDs of those that the backup has. */
+  /** The OIDs of the objects that the backup has. */
   ids: number[]
   /** Says what a copy-back leaves lost, or cannot check. */
   warnings: Warning[]
@@ -84,7 +84,7 @@ async function listDanglingIds(sessions: TableRestoreSessions, { existing }: Mer
   return { ids }
 }
 
-/** Returns those of `ids` that the restored rows which match the condition refer to, or all without a condition. */
+/** Limits `ids` to the objects of the restored rows that match the condition, if there is one. */
 async function selectMatchingIds(
   { restored }: TableRestoreSessions,
   scope: TableRestoreScope,

@@ -94,8 +94,8 @@ it('expires an instance with data on another server only if instanceExpiry is se
   const { dir, services } = await createInstance()
   const target = { kind: 'scratch', dir, connection: 'http://qdrant', database: 'shop', hasExternalData: true } as const
   const record = () => recordInstance(services, target, { source: 'shop', recoveryPoint: 'id' })
-  expect(await record()).toBeUndefined()
+  expect((await record()).expiresAt).toBeUndefined()
   expect(await readInstanceRecord(dir)).toMatchObject({ keptBecause: 'Holdfast cannot detect changes to it' })
   Object.assign(services.config.sources, { shop: { driver: 'qdrant', instanceExpiry: '1h' } })
-  expect(await record()).toBeDefined()
+  expect((await record()).expiresAt).toBeDefined()
 })
