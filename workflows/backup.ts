@@ -246,7 +246,7 @@ async function backUpOrDiscard(
 async function createRecoveryPoint(
   run: Run,
   input: ParsedInput<'backup'>,
-  { host, driver, staged, walSource }: ResolvedSource,
+  { host, driver, staged }: ResolvedSource,
   placement: Placement,
   hasAlternative: boolean,
 ): Promise<PublishedPoint> {
@@ -296,6 +296,7 @@ async function createRecoveryPoint(
     parents = [],
     shrink,
     shrinkNotes = [],
+    hasWal,
     isRetentionDue,
     isVerificationDue,
     lockWarning,
@@ -309,8 +310,7 @@ async function createRecoveryPoint(
   run.warn('object-lock', lockWarning)
   run.warn('forked-history', forkWarning)
   run.warn('unapplied-config', configWarning)
-  if (shrink && kind !== 'pre_restore')
-    run.warn('source-shrank', shrinkWarning(source, shrink, walSource !== undefined))
+  if (shrink && kind !== 'pre_restore') run.warn('source-shrank', shrinkWarning(source, shrink, hasWal))
   if (staged)
     await step('removeSnapshot', () =>
       worker.removeSnapshot({ source, id }, id).catch((error: unknown) => {

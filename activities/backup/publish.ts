@@ -55,6 +55,8 @@ interface Publication {
   shrink?: Shrink
   /** Sentences about the tables and large objects that have shrunk or changed unusually in this backup without an alarm. */
   shrinkNotes?: string[]
+  /** True if a repair of tables can search the WAL of the source. */
+  hasWal?: boolean
   /** False if retention would have nothing to do now. */
   isRetentionDue?: boolean
   /**
@@ -179,7 +181,7 @@ function describePublished(
     ...changes.map((change) => adviseOnTableChange(point.source, change, hasWal)),
     ...(largeObjectNote ? [largeObjectNote] : []),
   ]
-  return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, forkWarning }
+  return { id, parents: point?.parents, shrink: findUnacceptedShrink(points), shrinkNotes, hasWal, forkWarning }
 }
 
 /**

@@ -13,7 +13,7 @@ import {
 } from '../../src/contract/undo.ts'
 import { listTablesToCopyBack } from '../../src/contract/table-preview.ts'
 import { TEMPORARY_REPOSITORY } from '../../src/contract/wal-recovery.ts'
-import { errors, hasErrorCode } from '../../src/core/errors.ts'
+import { errors, HoldfastError, hasErrorCode } from '../../src/core/errors.ts'
 import { formatShortList } from '../../src/core/format.ts'
 import { matchTables } from '../../src/core/points/table-history.ts'
 import { toWarnings, type Warning } from '../../src/core/warnings.ts'
@@ -22,11 +22,13 @@ import { readHistory } from '../../src/monitoring/status/read-history.ts'
 import { findUnknownTable, listStoredPoints, unknownTableError } from '../../src/repository/catalog/unknown-tables.ts'
 import { chooseDefaultRoute, warnIfOtherCluster } from '../../src/restore/history/choose-route.ts'
 import type { CapturedChanges } from '../../src/restore/changes/captured-changes.ts'
+import { isRemainder } from '../../src/restore/changes/prepare-changes.ts'
 import { captureChanges } from '../../src/restore/undo/capture-changes.ts'
 import { type CandidateTrial, chooseCandidate } from '../../src/restore/undo/choose-candidate.ts'
 import {
   describeChoice,
   explainNoChoice,
+  formatDumpCommand,
   requireNamed,
   warnOfCandidate,
 } from '../../src/restore/undo/describe-choice.ts'
@@ -93,7 +95,11 @@ export function createUndoActivities(services: Services) {
         const isBehind = !services.config.asOf && Date.parse(completeAt) < Date.parse(moment.time)
         const warning = `The commits after ${completeAt} were not searched, because their WAL is not stored yet`
         const warnings = toWarnings('wal-missing', isBehind && undo === undefined ? warning : undefined)
-        const outcome = await tryCandidates(services, context, request, found)
+        const outcome = await tryCandidates(services, context, request, found).catch((error: unknown) => {
+          if (error instanceof HoldfastError && found.proposed.length > 0)
+            error.details['dumpCommand'] = formatDumpCommand(request, found)
+          throw error
+        })
         warnings.push(...(outcome.warnings ?? []))
         if (outcome.report) outcome.report = await replaceEarlierPreviews(services, outcome.report)
         return { ...outcome, warnings: [...warnIfOtherCluster(history, found.window, moment.time), ...warnings] }
@@ -299,5 +305,5 @@ async function restoreStateBefore(
   const report = await restored.catch((error: unknown) => {
     if (named !== undefined || !hasErrorCode(error, 'NOT_FOUND')) throw error
   })
-  return report ? { ...report, warnings: [...mistake.warnings, ...(report.warnings ?? [])] } : undefined
+  return report ? { ...report, warnings: [...mistake.warnings.filter((warning) => !isRemainder(warning)), ...(report.warnings ?? [])] } : undefined
 }

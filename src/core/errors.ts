@@ -359,6 +359,8 @@ export interface FailureParts {
   needsOperator?: boolean
   /** True if a name in the request is unknown, and probably misspelled. */
   isUnknownName?: boolean
+  /** Set if the WAL has a mistake that could not be replayed: the command that repairs from a dump instead. */
+  dumpCommand?: string
   /** True if a standby needs WAL that neither its primary nor its archive has. */
   isWalGone?: boolean
   /** True if a more privileged login would avoid this failure. */

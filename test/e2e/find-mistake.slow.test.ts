@@ -1,8 +1,10 @@
-/** Searches streamed WAL for scripts, cascades and imports, and names transactions. Replays nothing. */
+/** Searches streamed WAL for scripts, cascades and imports, and refuses to guess. */
+import { readdir, rm } from 'node:fs/promises'
+import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it } from 'vitest'
 import { describeChange, type UndoCandidate, type WalSearch } from '../../src/contract/undo.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
-import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
+import { type ContinuousInstallation, openContinuous, SOURCE } from '../support/continuous.ts'
 
 let site: ContinuousInstallation
 
@@ -25,7 +27,9 @@ async function search(...table: string[]): Promise<WalSearch & { proposed?: Undo
 beforeAll(async () => {
   site = await openContinuous()
   await sql(
-    ...Object.entries({ events: 9000, queue: 100, users: 60, mirrored: 50, mixed: 100 }).map((pair) => create(...pair)),
+    ...Object.entries({ events: 9000, queue: 100, users: 60, mirrored: 50, mixed: 100, twins: 100, late: 100 }).map(
+      (pair) => create(...pair),
+    ),
     `create table docs (owner int references users on delete cascade);
      insert into docs select id from users, generate_series(1, case id when 50 then 229 else 2 end)`,
     `create table logs (day int) partition by list (day); create table logs_1 partition of logs for values in (1);
@@ -39,6 +43,8 @@ beforeAll(async () => {
     ...[1, 2, 3, 50, 4, 5, 6].map((id) => `delete from users where id = ${id}`),
     'delete from logs where ctid in (select ctid from logs_3 limit 800) and day = 3',
     'drop table logs_1, logs_2',
+    'delete from twins where id <= 30',
+    'delete from twins where id > 60',
     'insert into invoices select generate_series(1, 300)',
     `select pg_replication_origin_create('publisher')`,
     `select pg_replication_origin_session_setup('publisher'); delete from mirrored where id <= 20`,
@@ -50,7 +56,7 @@ beforeAll(async () => {
   await site.catchUp()
   await until(async () => (await search('mixed')).totals.updated === 5, { timeoutMs: 60_000, label: 'the WAL' })
 }, 400_000)
-afterAll(() => site?.close())
+afterAll(() => site?.discardInstances('orders').finally(site.close))
 
 describe('point history', { timeout: 120_000 }, () => {
   it.each([
@@ -81,14 +87,27 @@ describe('a restore that cannot choose', { timeout: 120_000 }, () => {
     expect([code, stderr]).toEqual([2, expect.stringMatching(/several shapes.*6,200 rows.*--undo \d+\.\.\d+/s)])
   })
 
-  it('prints the command for the dump instead of using it, and leaves no instance', async () => {
+  it('lists two changes that both fit, and leaves no instance', async () => {
+    const { code, stderr } = await site.cli('restore', 'orders', '--table', 'twins')
+    expect([code, stderr]).toEqual([2, expect.stringMatching(/Several.*40 rows.*--undo \d+.*30 rows.*--undo \d+/s)])
+    expect(JSON.parse((await site.cli('instance', 'list', 'orders', '--json')).stdout).instances).toEqual([])
+  })
+
+  it('prints the command for the dump instead of using it', async () => {
     const { code, stderr } = await site.cli('restore', 'orders', '--table', 'mixed')
     expect([code, stderr]).toEqual([
       2,
       expect.stringMatching(/all the same: holdfast restore orders \d\S+ --table mixed/),
     ])
-    expect(JSON.parse((await site.cli('instance', 'list', 'orders', '--json')).stdout).instances).toEqual([])
   })
+})
+
+it('warns of a subscription, and not of a script that has ended', { timeout: 120_000 }, async () => {
+  await sql(loop(20, 'delete from late where id = n'))
+  const late = await site.cli('restore', 'orders', '--table', 'late')
+  expect(late.stdout, late.stderr).toMatch(/20 transactions .* deleted 20 rows of public.late\./)
+  const { code, stdout } = await site.cli('restore', 'orders', '--table', 'mirrored')
+  expect([code, stdout]).toEqual([3, expect.stringContaining('Undo it on the publisher')])
 })
 
 it('advises a search of the WAL after a table has shrunk', { timeout: 120_000 }, async () => {
@@ -98,4 +117,12 @@ it('advises a search of the WAL after a table has shrunk', { timeout: 120_000 },
     expect(stdout + stderr).toMatch(/holdfast restore orders --table public.events/)
     expect(stdout + stderr).not.toMatch(/holdfast restore orders \S+ --table/)
   }
+})
+
+it('does not turn to the dump if the replay fails', { timeout: 120_000 }, async () => {
+  const files = await readdir(site.home, { recursive: true })
+  for (const file of files.filter((path) => path.includes(SOURCE) && path.endsWith('base.tar.zst.age')))
+    await rm(join(site.home, file))
+  const { stderr } = await site.cli('restore', 'orders', '--table', 'users')
+  expect(stderr).toMatch(/Cannot replay the mistake.*holdfast restore orders \d\S+ --table users/s)
 })

@@ -1,6 +1,7 @@
 /** The steps of a table restore that search the WAL for the mistake. */
 import { isCancellation, workflowInfo } from '@temporalio/workflow'
 import type { RestoreReport } from '../../src/contract/results.ts'
+import type { ErrorCode } from '../../src/core/errors.ts'
 import { cleanupWorker, dataWorker, findRepositoryWorker } from '../lib/activity-options.ts'
 import { getStartedBy } from '../lib/audit.ts'
 import { rootFailure, tolerate, workflowFailure } from '../lib/failure.ts'
@@ -19,7 +20,8 @@ function toUndoRequest(request: RestoreRequest) {
  * Restores the state before the named or the outstanding transaction to a new instance. Returns undefined if the
  * request names a recovery point or a time, or if the dumps are to be used.
  *
- * @throws INPUT_INVALID if a transaction is named, and the source has no `walSource`.
+ * @throws INPUT_INVALID if a transaction is named, and the source has no `walSource`. Also if no single candidate fits,
+ *   and the WAL contradicts the dumps.
  */
 export async function undoTransaction({ run, request, walSource, objectives, host: ownHost }: RestoreJob) {
   const { source, tables, undo, recoveryPoint, target, notAfter, isLastCommit } = request
@@ -56,9 +58,16 @@ export async function undoTransaction({ run, request, walSource, objectives, hos
   const lock = { operation: 'restore', wait: true, description: `repair of ${source}` } as const
   const outcome = await withLocks(run, { ...lock, resources: [`points/${walSource}`] }, restore).catch(
     (error: unknown) => {
-      const { code, reason, details } = rootFailure(error)
+      const { code, reason, next, details } = rootFailure(error)
       const isRefused = code === 'INPUT_INVALID' || details.isUnknownName
       if (undo !== undefined || isCancellation(error) || code === 'PREEMPTED' || isRefused) throw error
+
+      // The search has found changes that a dump knows nothing of, so only the user may choose that dump.
+      if (details.dumpCommand !== undefined)
+        throw workflowFailure(code as ErrorCode, `Cannot replay the mistake in the WAL of ${walSource}: ${reason}`, {
+          object: source,
+          next: `${next ?? 'try again'}. To use the dump, which lacks the later writes: ${details.dumpCommand}`,
+        })
       run.warn(
         'wal-missing',
         `Cannot find the mistake in the WAL of ${walSource}: ${reason}. The dumps are used, which lack the later writes`,

@@ -28,6 +28,11 @@ const listWithCommands = ({ source, tables, where, revert }: MistakeQuery, candi
     `    ${formatUndoCommand({ source, tables: [...tables], where, revert: revert && [...revert] }, candidate)}`,
   ])
 
+/** Returns the command that repairs from a dump instead of the WAL, if a dump has the table. */
+export const formatDumpCommand = ({ source, tables, where, revert }: MistakeQuery, { dumpId }: MistakeSearch) =>
+  dumpId &&
+  formatRestoreCommand({ source, tables: [...tables], where, revert: revert && [...revert], recoveryPoint: dumpId })
+
 /** Names the largest candidates that were not attempted, unless they are negligible compared with `chosen`. */
 function describeOthers(
   query: MistakeQuery,
@@ -164,16 +169,12 @@ export function explainNoChoice(
   found: MistakeSearch,
   { fitting, skipped }: TriedCandidates,
 ): string[] {
-  const { source, tables, where, revert } = query
-  const { search, earlierLoss, dumpId } = found
-  const request = { source, tables: [...tables], where, revert: revert && [...revert] }
-  const dump =
-    dumpId === undefined
-      ? []
-      : [`To use the dump all the same: ${formatRestoreCommand({ ...request, recoveryPoint: dumpId })}`]
+  const { search, earlierLoss } = found
+  const dumpCommand = formatDumpCommand(query, found)
+  const dump = dumpCommand === undefined ? [] : [`To use the dump all the same: ${dumpCommand}`]
   const refuse = (lines: string[]) =>
     errors.inputInvalid([...lines, ...dump].join('\n'), {
-      object: source,
+      object: query.source,
       next: 'run the command of the mistake. To undo several transactions together, repeat --undo, or write FIRST..LAST',
     })
   if (fitting.length > 1)
