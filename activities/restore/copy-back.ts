@@ -350,7 +350,7 @@ export async function prepareCopyBack(
     unknownAfter: origin.undo || !names?.length ? undefined : origin.dataTime,
     samplesDir: samples.length > 0 ? dir : undefined,
     partialTables: partialTables.length > 0 ? partialTables : undefined,
-    notes: revert ? [describeRevert(origin.recoveryPoint ?? '', revert), ...describeNewRows(revert)] : undone?.notes,
+    notes: revert && [describeRevert(origin.recoveryPoint ?? '', revert), ...describeNewRows(revert)],
     warnings: [...toWarnings('not-restored', ...unknown.map(describeUnknownTable)), ...(undone?.warnings ?? [])],
   }
 }

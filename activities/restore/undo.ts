@@ -305,5 +305,10 @@ async function restoreStateBefore(
   const report = await restored.catch((error: unknown) => {
     if (named !== undefined || !hasErrorCode(error, 'NOT_FOUND')) throw error
   })
-  return report ? { ...report, warnings: [...mistake.warnings.filter((warning) => !isRemainder(warning)), ...(report.warnings ?? [])] } : undefined
+  return report
+    ? {
+        ...report,
+        warnings: [...mistake.warnings.filter((warning) => !isRemainder(warning)), ...(report.warnings ?? [])],
+      }
+    : undefined
 }

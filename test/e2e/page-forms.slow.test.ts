@@ -562,8 +562,7 @@ it('undoes a transaction, also from a server that cannot read the WAL', { timeou
     await tab.goto('/sources/shop/tables?table=invoices')
     await submit('Search the WAL')
     await submit(button)
-    await submit('Preview the old values')
-    await see('Only the values of note that transaction')
+    await see('updated 50 rows of public.invoices (note)')
     await tab.close()
   }
 })

@@ -37,7 +37,7 @@ beforeAll(async () => {
 afterAll(() => site?.discardInstances('orders').finally(site.close))
 
 describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
-  it('brings back the rows of one DELETE with their cascade, and no others', async () => {
+  it('undoes the deletions, updates and inserts of one transaction with their cascades, and no others', async () => {
     await sql(
       `${fill('carts', 101, 120)}; insert into lines values (120), (120)`,
       'delete from carts where id = 1',
@@ -46,8 +46,10 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
       'begin; delete from carts; rollback',
     )
     const first = await preview('carts')
-    expect(first.text).toMatch(/At \S+Z, transaction \d+ deleted 71 rows and updated 2 rows of public.carts\./)
-    expect(first.text).toMatch(/^public.carts +119 +73 +71 +2 +0\npublic.lines .* 101 +55 +53 +2 /m)
+    expect(first.text).toMatch(
+      /At \S+Z, transaction \d+ deleted 71 rows and updated 2 rows and inserted 1 row of public.carts/,
+    )
+    expect(first.text).toMatch(/^public.carts +71 +1 +1 +0\npublic.lines +53 +1 +0 +0$/m)
 
     const kept = await listKeptStates()
     const second = await preview('public.carts', '--undo', String(first.undo?.xid))
@@ -57,22 +59,23 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
       site.cluster.connection('orders'),
       'select id from public.carts where id not between 5 and 120 order by 1',
     )
-    expect([ids, await count('carts'), await count('lines')]).toEqual([[0, 3, 900], 119, 100])
+    expect([ids, await count('carts'), await count('lines')]).toEqual([[2, 3], 118, 100])
 
     const again = await preview('carts')
-    expect([again.undo, again.text]).toEqual([undefined, expect.stringContaining('of public.carts (undone)')])
+    expect([again.undo, again.text]).toEqual([undefined, expect.stringMatching(/of public.carts.* \(undone\)/)])
   })
 
-  it('proposes --revert for an UPDATE, keeps the edits around it, and does not propose its own repair', async () => {
+  it('reverts an UPDATE, keeps the edits around it, and does not propose its own repair', async () => {
     await sql(
       `${fill('records', 101, 120)}; update records set note = 'earlier' where id = 1`,
       `update records set note = 'wrong' where id <> 2`,
       `update records set note = 'later' where id in (2, 3)`,
     )
-    expect((await preview('records')).text).toMatch(
-      /holdfast restore orders --table public.records --revert note --undo \d+$/,
+    const found = await preview('records')
+    expect(found.text).toMatch(/updated 119 rows of public.records \(note\).*^public.records +0 +118 +0 +1$/ms)
+    expect(await confirmRepair(site, found, 3)).toMatch(
+      /reverted 118 rows.*3 +edited since +note +note 3 +wrong +later.*safety backup/s,
     )
-    expect(await repair('records', '--revert', 'note')).toMatch(/reverted 118 rows.*safety backup/s)
     const notes = [`'note ' || id`, `'earlier'`, `'later'`].map((note) => count(`records where note = ${note}`))
     expect(await Promise.all(notes)).toEqual([117, 1, 2])
 
@@ -129,10 +132,19 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
   })
 
   it('puts the values of a dropped column into a side table', async () => {
-    await sql(fill('wide', 101, 120), 'alter table wide drop note', 'alter table wide add note text')
+    await sql(fill('wide', 101, 120), 'alter table wide drop note')
     // The run is degraded, because the live table still lacks the values.
     const side = /created public.(wide_recovered_\w+)/.exec(await confirmRepair(site, await preview('wide'), 3))?.[1]
     expect(await count(`${side} where note = 'note ' || id`)).toBe(120)
+  })
+
+  it('reverts a column that a migration dropped and added again, and not the later edit of one value', async () => {
+    await sql(create('migrated'), 'alter table migrated drop note; alter table migrated add note text')
+    await sql(`update migrated set note = 'edited' where id = 1`)
+    await confirmRepair(site, await preview('migrated', '--revert', 'note'), 3)
+    expect([await count(`migrated where note = 'note ' || id`), await count(`migrated where note = 'edited'`)]).toEqual(
+      [99, 1],
+    )
   })
 
   it('undoes the later of two losses of the same rows, also if the first was repaired by hand', async () => {
@@ -158,15 +170,44 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     expect(await count('teams_id_seq where last_value = 20')).toBe(1)
   })
 
-  it('uses the dumps after a loop of small transactions, and counts the newer rows as unknown', async () => {
+  it('undoes a loop of small transactions as one mistake', async () => {
     await sql(
       'do $$ begin for n in 1..40 loop delete from queue where id = n; commit; end loop; end $$',
       'vacuum full queue',
     )
     const found = await preview('queue')
-    expect(found.text).toMatch(/No transaction in the WAL stands out.*:00Z: \d+ rows? in \d+ transaction/s)
-    expect(found.text).toMatch(/^public.queue +100 +40 +40 +unknown /m)
-    expect(await confirmRepair(site, found)).toContain('is unknown')
+    expect(found.text).toMatch(/40 transactions \(\d+\.\.\d+\) deleted 40 rows.*^public.queue +40 +0 +0 +0$/ms)
+    expect(await confirmRepair(site, found)).not.toContain('unknown')
+    expect(await count('queue')).toBe(100)
+  })
+
+  it('removes a bad import only after a confirmation and a safety backup, also with --yes', async () => {
+    await sql(`${create('products')}; create table product_log (note text)`)
+    await sql(`delete from products; ${fill('products', 101, 190)}; insert into product_log values ('import')`)
+    const found = await preview('products')
+    expect(found.text).toMatch(/^public.products +100 +0 +90 +0\npublic.product_log \(left out\)/m)
+
+    const asked = await site.cli('instance', 'copy-back', 'orders', found.instance, '--table', 'products', '--yes')
+    expect([asked.code, await count('products')], asked.stderr).toEqual([9, 90])
+    const [, run = ''] = /holdfast run confirm (\S+)/.exec(asked.stdout + asked.stderr) ?? []
+    const { stdout, stderr } = await site.cli('run', 'confirm', run, '--preview', '1')
+    expect(stdout, stderr).toMatch(/removed 90 rows from public.products.*safety backup.*Left out.*product_log/s)
+    expect([await count('products where id <= 100'), await count('products'), await count('product_log')]).toEqual([
+      100, 100, 1,
+    ])
+  })
+
+  it('gives no row to the seeded parents of a schema that was dropped and created again', async () => {
+    const schema = `create schema app; create table app.team (id serial primary key, name text);
+      create table app.member (id serial primary key, team int references app.team)`
+    await sql(`${schema}; insert into app.team (name) select 'team ' || n from generate_series(1, 5) n;
+      insert into app.member (team) select n % 5 + 1 from generate_series(1, 50) n`)
+    await sql('drop schema app cascade', schema, `insert into app.team (name) values ('demo'), ('demo'), ('demo')`)
+    const found = await preview('app.member')
+    expect(found.text).toMatch(/^app.team +2 +0 +0 +3\napp.member +20 +0 +0 +30$/m)
+    await confirmRepair(site, found, 3)
+    const teams = 'select distinct name from app.member m join app.team t on t.id = m.team order by 1'
+    expect(await queryColumn(site.cluster.connection('orders'), teams)).toEqual(['team 4', 'team 5'])
   })
 
   it('warns of a time after a TRUNCATE, and refuses an unknown transaction', async () => {
@@ -175,7 +216,7 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     expect([late.code, late.stdout]).toEqual([3, expect.stringMatching(/is after a loss.*truncated public.stock/)])
     const unknown = await site.cli('restore', 'orders', '--table', 'stock', '--undo', '99999')
     expect(unknown.stderr).toMatch(/No committed transaction 99999.*Searched/)
-    expect(await repair('stock')).toContain('inserted 120 missing rows')
+    expect(await repair('stock')).toMatch(/inserted 120 missing rows.*removed 2 rows/)
   })
 
   it('lists the transactions of the open segment on the page, where a click starts the repair', async () => {
@@ -191,12 +232,7 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     })
     await page.goto(new URL('/sources/orders/tables?table=public.clicks', link).href)
     await expectAccessible(page)
-    for (const name of [
-      'Search the WAL',
-      'Preview the undo',
-      'Preview the old values',
-      'Copy back to the live database',
-    ])
+    for (const name of ['Search the WAL', 'Preview the undo', 'Copy back to the live database'])
       await page.getByRole('button', { name }).click()
     await page.getByText('A safety backup of the live data is taken first').waitFor()
   })

@@ -75,7 +75,7 @@ it('loads only the differing rows of a large table, unless all are requested', S
 
 it('reverts an UPDATE after a confirmation and a safety backup, and keeps later edits', SLOW, async () => {
   const { stdout } = await cli('restore', 'shop', '--table', 'orders', '--revert', 'note')
-  expect(stdout).toMatch(/^public.orders +1,000 +1,000 +997 +3 \+ unknown +3$/m)
+  expect(stdout).toMatch(/^public.orders +0 +997 +0 +3$/m)
   expect(stdout).toContain('The backup lacks 1 newer row')
   const command = parseCommand(stdout)
   expect((await cli(...command, '--yes')).stderr).toContain('--yes does not confirm a revert')
@@ -85,7 +85,10 @@ it('reverts an UPDATE after a confirmation and a safety backup, and keeps later 
   expect(await count(`orders where note = 'wrong'`)).toBe(998)
 
   const reverted = await cli(...command, '--confirm', fingerprint)
-  expect(reverted).toMatchObject({ code: 0, stdout: expect.stringMatching(/reverted 997 rows.*safety backup/s) })
+  expect(reverted).toMatchObject({
+    code: 3,
+    stdout: expect.stringMatching(/reverted 997 rows.*edited since.*safety backup/s),
+  })
   expect([await count('orders where note = md5(id::text)'), await count(`orders where note = 'edited'`)]).toEqual([
     997, 3,
   ])
@@ -144,7 +147,7 @@ it('does not take a repair by hand for the mistake', SLOW, async () => {
     revert: ['price'],
     requestedBy: 'ana',
   })
-  expect([id, tables?.[0]?.counts?.restored]).toEqual([before, 10])
+  expect([id, tables?.[0]?.rowChanges?.reverted]).toEqual([before, 10])
 })
 
 it('has put no row into the history of a run', async () => {

@@ -20,7 +20,7 @@ export async function previewRepair(site: ContinuousInstallation, table: string,
 /** Copies back all that a preview offers, and discards an instance that is left. Returns the output. */
 export async function confirmRepair(
   site: ContinuousInstallation,
-  { instance, tables, revert }: RestoreReport,
+  { instance, tables, revert = [], undo, dependents }: RestoreReport,
   exitCode = 0,
 ) {
   const [row] = await site.cluster.query(
@@ -28,7 +28,9 @@ export async function confirmRepair(
   )
   const options = [
     ...listTablesToCopyBack(tables).map((name) => `--table=${name}`),
-    ...(revert ? [...revert.map((name) => `--revert=${name}`), `--confirm=${row?.['id']}`] : ['--yes']),
+    ...revert.map((name) => `--revert=${name}`),
+    ...(undo && dependents ? ['--with-dependents'] : []),
+    undo || revert.length > 0 ? `--confirm=${row?.['id']}` : '--yes',
   ]
   const { code, stdout, stderr } = await site.cli('instance', 'copy-back', 'orders', instance, ...options)
   expect(code, stdout + stderr).toBe(exitCode)

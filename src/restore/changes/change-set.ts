@@ -1,6 +1,7 @@
 /** The one model of a repair: for each row, its state before a mistake and its state after it. */
 import { join } from 'node:path'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryRow } from '../../postgres/restore/session-queries.ts'
 import { createTempTable, loadRows } from '../tables/row-files.ts'
 import {
@@ -15,8 +16,8 @@ import {
 export interface ChangeSet {
   /** Parents precede their children. */
   tables: TableChanges[]
-  /** As in `CapturedChanges`. A repair does not undo them. */
-  definitions: string[]
+  /** The parts of the mistake that a repair cannot undo, or cannot know. */
+  warnings: Warning[]
   /** True if the set may lack effects of triggers, because it is narrowed or comes from dumps. */
   isPartial: boolean
   /** The tables of which the instance has all rows. */

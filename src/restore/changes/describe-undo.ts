@@ -1,11 +1,10 @@
 /** Completes the preview of an undo with the tables and changes that it leaves alone. Performs no I/O. */
 import type { RestoredTable } from '../../contract/results.ts'
 import { listTablesToCopyBack } from '../../contract/table-preview.ts'
-import { capitalize, plural } from '../../core/format.ts'
+import { plural } from '../../core/format.ts'
 import { quoteShellArg } from '../../core/shell.ts'
 import { toWarnings } from '../../core/warnings.ts'
 import { type ChangeSet, findChanges } from './change-set.ts'
-import { describeDefinitions } from './stage-repair.ts'
 
 type TablePreview = Omit<RestoredTable, 'copyBack'>
 
@@ -14,8 +13,8 @@ export const listTablesToPreview = ({ tables }: ChangeSet): string[] =>
   tables.flatMap(({ name, isUntouched, isLeftOut }) => (isUntouched || isLeftOut ? [] : name))
 
 /**
- * Marks the compared tables, and adds those that only got inserts. If no copy-back can follow, the result warns about
- * what remains of the mistake.
+ * Marks the compared tables, and adds those that only got inserts. Conflicts give a warning only if no copy-back
+ * can follow.
  */
 export function describeUndo(changeSet: ChangeSet, compared: readonly TablePreview[]) {
   const tables = compared.map(
@@ -32,22 +31,15 @@ export function describeUndo(changeSet: ChangeSet, compared: readonly TablePrevi
   const nothing = { returned: 0, reverted: 0, removed: 0, conflicts: 0 }
   if (first && tables.length === 0) tables.push({ name: first.name, rows: 0, rowChanges: nothing, isUnchanged: true })
 
-  const definitions = describeDefinitions(changeSet)
   const conflicts = tables.reduce((sum, { rowChanges }) => sum + (rowChanges?.conflicts ?? 0), 0)
   const isFinal = listTablesToCopyBack(tables).length === 0
-  const warnings = [
-    ...toWarnings(
-      'conflicts',
-      conflicts > 0 ? `the mistake remains in ${plural(conflicts, 'row')} with a conflict` : undefined,
-    ),
-    ...toWarnings('not-restored', definitions),
-  ]
+  const remains =
+    isFinal && conflicts > 0 ? `the mistake remains in ${plural(conflicts, 'row')} with a conflict` : undefined
   return {
     tables,
     partialTables: changeSet.tables.flatMap(({ name, loaded, isUntouched }) =>
       loaded === 'all' || isUntouched ? [] : name,
     ),
-    notes: definitions && !isFinal ? [`${capitalize(definitions)}.`] : undefined,
-    warnings: isFinal ? warnings : [],
+    warnings: [...changeSet.warnings, ...toWarnings('conflicts', remains)],
   }
 }

@@ -3,13 +3,15 @@ import { createReadStream } from 'node:fs'
 import { rm } from 'node:fs/promises'
 import type { UndoneTransaction } from '../../contract/undo.ts'
 import { errors } from '../../core/errors.ts'
+import { formatShortList } from '../../core/format.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import {
   type TableRestoreDatabases,
   withLiveSession,
   withRestoredSession,
 } from '../../postgres/restore/restore-sessions.ts'
-import type { Client } from '../../postgres/restore/session-queries.ts'
+import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { copyIntoRestored } from '../../postgres/restore/write-restored.ts'
 import { findMergeProblem } from '../tables/choose-strategy.ts'
 import { matchCondition } from '../tables/condition.ts'
@@ -63,6 +65,12 @@ export async function prepareChanges(request: ChangeRequest, captured: CapturedC
   const isPartial = where !== undefined || revert !== undefined || relatedTables === false
   const changed: NonNullable<UndoneTransaction['changed']> = []
   const tables: TableChanges[] = []
+  const warnings = captured.warnings.filter(isRemainder)
+  if (!isPartial && captured.definitions.length > 0)
+    warnings.push({
+      id: 'not-restored',
+      message: `a repair does not undo these changes of definitions: ${formatShortList(captured.definitions)}`,
+    })
   const loads: { table: TableChanges; path: string }[] = []
 
   const named = await withRestoredSession(request.restored, signal, async (restored) => {
@@ -94,6 +102,17 @@ export async function prepareChanges(request: ChangeRequest, captured: CapturedC
       loads.push({ table, path: await saveRows(restored, `(select * from ${oldRows})`, dir) })
     }
     markTables(entries, tables)
+    warnings.push(
+      ...(await warnOfUnloggedChildren(
+        restored,
+        entries.filter((_, index) => tables[index]?.counts.deleted),
+      )),
+    )
+    for (const { name } of captured.tables.filter((table) => !entries.some((entry) => entry.captured === table)))
+      warnings.push({
+        id: 'not-restored',
+        message: `the mistake also changed ${name}, which the settings of the source exclude`,
+      })
     return named.flatMap(({ tree }) => tree.map(unquoteKeywords))
   })
 
@@ -111,13 +130,24 @@ export async function prepareChanges(request: ChangeRequest, captured: CapturedC
       await restored.query('commit').finally(() => rm(path))
     }
   })
-  const changeSet: ChangeSet = {
-    tables,
-    isPartial,
-    wholeTables: captured.wholeTables,
-    definitions: isPartial ? [] : captured.definitions,
-  }
+  const changeSet: ChangeSet = { tables, isPartial, wholeTables: captured.wholeTables, warnings }
   return { changeSet, changed, named }
+}
+
+/** Returns true for a warning of the replay that the copy-back repeats, because a part of the mistake may remain. */
+export const isRemainder = ({ id }: Warning): boolean => id === 'not-restored' || id === 'not-checked'
+
+/** Warns about the unlogged tables that refer to deleted rows. The WAL does not show what a cascade did to them. */
+async function warnOfUnloggedChildren(restored: Client, parents: readonly Entry[]): Promise<Warning[]> {
+  const sql = `select distinct c.oid::regclass::text from pg_constraint k join pg_class c on c.oid = k.conrelid
+    where k.contype = 'f' and c.relpersistence = 'u' and k.confrelid = any($1::regclass[]) order by 1`
+  const names = await queryColumn(
+    restored,
+    sql,
+    parents.flatMap(({ table }) => table.tree),
+  )
+  const message = `the WAL has no rows of unlogged tables, so ${formatShortList(names)} may have lost rows too. To check, restore them from a dump`
+  return toWarnings('not-checked', names.length > 0 ? message : undefined)
 }
 
 async function requireTable(restored: Client, typed: string): Promise<TableInfo> {
@@ -133,7 +163,8 @@ async function requireTable(restored: Client, typed: string): Promise<TableInfo>
 async function readEntries(restored: Client, captured: CapturedChanges & { dir: string }, named: readonly TableInfo[]) {
   const entries: Entry[] = []
   for (const each of captured.tables) {
-    const table = await requireTable(restored, each.name)
+    const table = await findTable(restored, each.name)
+    if (!table) continue
     const isNamed = named.some(
       ({ name, tree }) => tree.includes(table.name) || (table.isPartitioned && table.tree.includes(name)),
     )

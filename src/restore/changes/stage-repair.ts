@@ -2,7 +2,7 @@
 import { join } from 'node:path'
 import { formatShortList } from '../../core/format.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
-import { toWarnings, type Warning } from '../../core/warnings.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { generateTempName, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import type { PartitionChanges } from '../tables/changed-partitions.ts'
 import type { MergePlan } from '../tables/choose-strategy.ts'
@@ -75,17 +75,11 @@ function listLeftOut(changeSet: ChangeSet, tables: readonly TableInfo[]) {
   return changeSet.tables.filter(({ name, isUntouched }) => !isUntouched && !copied.includes(unquoteKeywords(name)))
 }
 
-/** Says which changes of definitions remain after a repair. */
-export const describeDefinitions = ({ definitions }: ChangeSet): string | undefined =>
-  definitions.length > 0
-    ? `the mistake also changed definitions, which a repair leaves as they are: ${formatShortList(definitions)}`
-    : undefined
-
 /** Says what remains of a mistake after a copy-back of `tables`. The tables that the user left out give no warning. */
 export function describeRemainder(changeSet: ChangeSet, tables: readonly TableInfo[], warnings: readonly Warning[]) {
   const leftOut = listLeftOut(changeSet, tables).map(({ name }) => name)
   return {
-    warnings: [...warnings, ...toWarnings('not-restored', describeDefinitions(changeSet))],
+    warnings: [...warnings, ...changeSet.warnings],
     notes:
       leftOut.length > 0 ? [`Left out, and still as the mistake left them: ${formatShortList(leftOut)}`] : undefined,
   }

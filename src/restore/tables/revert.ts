@@ -171,7 +171,7 @@ export async function toChangeSet(restored: Client, table: TableInfo, revert: Sa
   const path = await saveRows(restored, changes, dir)
   return {
     tables: [{ name: table.name, columns, key, path, ...summary }],
-    definitions: [],
+    warnings: [],
     isPartial: true,
   } as ChangeSet
 }

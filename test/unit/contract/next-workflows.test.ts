@@ -22,10 +22,16 @@ test.each<[string, WorkflowType, object, unknown[][]]>([
     [['copyBack', { dependents: 'with' }], ['keepInstance', INSTANCE], DISCARD],
   ],
   [
-    'an undone update',
+    'an undo that leaves a log out',
     'restore',
-    { ...REPAIR, tables: [], undo: { xid: 7, changed: [{ table: 'public.a', columns: ['price'] }] } },
-    [['restore', { undo: '7', tables: ['public.a'], revert: ['price'] }], DISCARD],
+    {
+      ...REPAIR,
+      tables: [
+        { name: 'public.a', rowChanges: { reverted: 1 } },
+        { name: 'public.log', changes: ['It stays'], isLeftOut: true },
+      ],
+    },
+    [['copyBack', { tables: ['public.a'] }], DISCARD],
   ],
   ['a restore in place', 'restore', { ...INSTANCE, target: 'in-place' }, []],
   [
