@@ -24,7 +24,7 @@ import type { CliCommand } from '../global-options-and-errors.ts'
 export function addHistoryCommand(point: CliCommand): void {
   point
     .command('history <source> [table]')
-    .description('show the largest changes of a database, or those of a table and its recovery points')
+    .description('show the largest changes of a database, or the history of one table')
     .option(...AS_OF_OPTION)
     .handle<{ source: string; table?: string }>(async (context, { source, table: typed }) => {
       const onProgress = ({ phase, bytes = 0, totalBytes = 0 }: Progress) =>

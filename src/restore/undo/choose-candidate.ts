@@ -3,7 +3,7 @@ import type { UndoCandidate, UndoneTransaction } from '../../contract/undo.ts'
 import { hasErrorCode } from '../../core/errors.ts'
 import { estimateLostRows, isRival, type RepairScope } from './propose-candidates.ts'
 
-/** What the replay of a candidate has shown. */
+/** The result of the replay of a candidate. */
 export interface CandidateTrial {
   /** True if something of it is left to undo, and matches the request. */
   isFitting: boolean
@@ -19,7 +19,7 @@ export interface TriedCandidates {
 }
 
 /**
- * Tries each candidate at most once. After the first that fits, it tries only those that are about as likely.
+ * Tries each candidate at most once. After the first that fits, it tries only similarly likely candidates.
  *
  * @param proposed - The most likely mistake first.
  * @throws INPUT_INVALID if `test` has refused every candidate with that code.

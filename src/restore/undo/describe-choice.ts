@@ -21,7 +21,7 @@ import type { MistakeQuery, MistakeSearch } from './search-wal.ts'
 
 const MAX_NAMED = 4
 
-/** Returns two lines for each candidate: what it did, and the command that undoes it. */
+/** Returns two lines for each candidate: its changes, and the command that undoes it. */
 const listWithCommands = ({ source, tables, where, revert }: MistakeQuery, candidates: readonly UndoneTransaction[]) =>
   candidates.flatMap((candidate) => [
     `  ${describeCandidate(candidate)}`,
@@ -193,7 +193,7 @@ export function explainNoChoice(
       ...details,
     ]
 
-  // A dump would bring back what was deleted on purpose, and rows that have moved or changed since.
+  // A dump would bring back deliberately deleted rows, and rows that have moved or changed since.
   const isContradicted =
     search.totals.deleted + search.totals.updated > 0 ||
     search.candidates.some((candidate) => candidate.table !== undefined && estimateLostRows(candidate) > 0)

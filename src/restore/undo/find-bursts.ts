@@ -86,7 +86,7 @@ export function completeBurst(run: TransactionGroup, others: readonly Transactio
   }
   if (groups.some(({ last, sizeClass }) => last === all.last && sizeClass < run.sizeClass)) return { groups }
 
-  // The last batch is the next smaller transaction. One of very few rows counts only if nobody else runs such ones.
+  // The last batch is the next smaller transaction. If it is small, it must be the only transaction of its size.
   const getDeadline = (other: TransactionGroup) => all.last.time + patience + (isSmall(other) ? 0 : LAST_BATCH_MS)
   const next = others
     .filter((other) => other.sizeClass < run.sizeClass && other.last.position > all.last.position)

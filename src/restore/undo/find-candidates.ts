@@ -46,7 +46,7 @@ export interface CandidateQuery extends DriverContext {
   isEnough?(search: WalSearch): boolean
 }
 
-/** What the values of `--undo` select. */
+/** The selection of all values of `--undo`. */
 export type NamedCandidate =
   /** `leftOut` has the largest of the other transactions in a range. */
   | { kind: 'found'; candidate: UndoCandidate; leftOut: UndoCandidate[] }
@@ -140,7 +140,7 @@ function describeTransaction({ tables, repairs = [] }: CandidateQuery, transacti
   return repairs.some((repair) => isRepairTransaction(repair, xid, at)) ? { ...group, shape: `repair ${xid}` } : group
 }
 
-/** Returns the transactions of some groups in commit order. Only those of a run have to be read again. */
+/** Returns the transactions of some groups in commit order. Reads the WAL again only for runs. */
 async function readGroups(query: CandidateQuery, groups: readonly TransactionGroup[]) {
   const { reader, database } = query
   const found = new Map(groups.map(({ first: { transaction } }) => [transaction.xid, transaction]))

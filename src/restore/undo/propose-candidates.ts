@@ -41,7 +41,7 @@ function coversChange({ tables = [] }: Repair, candidate: UndoCandidate, family:
 /** An ID is used again after a recovery or a failover with loss, but then by a transaction that is later than the repair. */
 const precedes = (time: string, { at }: Repair): boolean => Date.parse(time) <= Date.parse(at) + CLOCK_SKEW_MS
 
-/** Returns true if the transaction with this ID and commit time (ISO 8601) is that of a copy-back. */
+/** Returns true if the transaction with this ID and commit time (ISO 8601) is a copy-back. */
 export const isRepairTransaction = (repair: Repair, xid: number, time: string): boolean =>
   repair.xid === xid && precedes(time, repair)
 
@@ -165,7 +165,7 @@ function rank(search: WalSearch, change: RowChange, scope: RepairScope): UndoCan
       Math.max(rows / count(other), count(other) / rows) < SIMILAR_FACTOR
     if (open.filter(isSimilar).length > MAX_SIMILAR) return false
 
-    // The user has seen the other changes when repairing a much larger one. Most inserts are no mistake at all.
+    // The user has seen the other changes when repairing a much larger one. Most inserts are intended.
     const isPassedOver = (change === 'inserted' ? search.candidates : settled).some(
       (other) =>
         (change === 'inserted' || count(other) >= NEGLIGIBLE_FACTOR * rows) &&

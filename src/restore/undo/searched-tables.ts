@@ -126,14 +126,14 @@ export class SearchedTables {
     }
   }
 
-  /** Sums up the changes of a transaction by table. Those of catalogs and of unknown files do not count. */
+  /** Sums up the changes of a transaction by table. Ignores catalogs and unknown files. */
   describe(transaction: WalTransaction): TransactionChanges {
     const tables = new Map<string, ChangeCounts>()
     const getCounts = ({ name }: TablePart) =>
       tables.get(name) ?? (tables.set(name, createCounts()).get(name) as ChangeCounts)
     const searched: SearchedChanges = createCounts()
 
-    // The rows that a rewrite copies into a new file are no new rows.
+    // The rows that a rewrite copies into a new file do not count as inserts.
     const locked = transaction.events.length > 0 ? this.#listLocked(transaction) : []
     const copies = locked
       .filter((part) => (this.#classify(transaction, part) ?? 'truncated') !== 'truncated')

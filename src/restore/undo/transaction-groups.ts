@@ -7,7 +7,7 @@ import type { WalTransaction } from './read-transactions.ts'
 /** The changes of the searched tables. `table` is absent if there are none. */
 export type SearchedChanges = ChangeCounts & Pick<UndoCandidate, 'table' | 'isPartition' | 'dumpedRows'>
 
-/** What one transaction did. Only `searched` depends on the tables of the request. */
+/** The changes of one transaction. Only `searched` depends on the tables of the request. */
 export interface TransactionChanges {
   /** Its main table, and the kind of change there. Cascades do not count, because they differ from row to row. */
   shape: string
