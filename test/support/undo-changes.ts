@@ -81,7 +81,7 @@ export async function makeMistake(setup: string, steps: Step | Step[], request: 
     captureSteps(client, [steps].flat(), dir),
   )
   const captured = { before: '', wholeTables: [], definitions: [], warnings: [], tables, dir }
-  const { changeSet } = await prepareChanges({ ...orderOf([]), ...request }, captured)
+  const { changeSet } = await prepareChanges({ ...orderOf([]), revert: undefined, ...request }, captured)
   const offered = listTablesToPreview(changeSet)
   return {
     changeSet,
