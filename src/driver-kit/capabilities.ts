@@ -122,6 +122,8 @@ export interface PointInTime<C> {
   ): Promise<WalRecordReader>
   /** Replays the WAL up to a commit and then past it, in a temporary instance. The caller must destroy `dir`. */
   replayCommit?(source: SourceContext<C>, request: CommitReplayRequest): Promise<void>
+  /** Replays the WAL in a temporary instance, as far as `request.use` asks. The caller must destroy `dir`. */
+  replayInSteps?(source: SourceContext<C>, request: SteppedReplayRequest): Promise<void>
   /** Streams the live server's WAL until the server stops. Throws if the connection or the store fails. */
   streamWal?(source: SourceContext<C>, request: WalStreamRequest): Promise<void>
   /** Ends the current WAL segment, waits until the segment is archived, and returns its name. */
@@ -191,6 +193,30 @@ export interface CommitReplayRequest
    */
   readBefore(connection: string, promoteCopy: () => Promise<string>): Promise<void>
   readAfter(connection: string): Promise<void>
+}
+
+/** A replay that waits at chosen WAL records. */
+export interface SteppedReplayRequest
+  extends DriverContext,
+    Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'dir'> {
+  /** The start of the first record before which the replay waits. */
+  lsn: string
+  timeline: number
+  /** If set, the files of other databases may be left out. `bytes` estimates the size of this one. */
+  onlyDatabase?: { oid: number; bytes: number }
+  use(standby: SteppedStandby): Promise<void>
+}
+
+/** A read-only instance that has the locks of the open transactions. Each `lsn` is the start of a WAL record. */
+export interface SteppedStandby {
+  /** A superuser's connection string for the database `template1`. */
+  connection: string
+  /** The number of restarts so far. A restart ends all sessions, and any method can cause one. */
+  readonly restarts: number
+  /** Replays all records before or through the one at `lsn`. Throws INTEGRITY if the WAL does not lead there. */
+  advance(side: 'before' | 'through', lsn: bigint): Promise<void>
+  /** While `use` runs, `connection` leads to a writable copy without locks. This copies all files of the instance. */
+  withPromotedCopy<T>(use: () => Promise<T>): Promise<T>
 }
 
 /**

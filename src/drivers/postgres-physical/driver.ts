@@ -23,6 +23,7 @@ import { pgbackrestEngine } from './pgbackrest/engine.ts'
 import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
 import { openRecords, replayCommit } from './replay-commit.ts'
+import { replayInSteps } from './replay-in-steps.ts'
 import { planReplayRange } from './replay-range.ts'
 import { restore } from './restore.ts'
 import { findServerProblems, readWalLibraries } from './server-problems.ts'
@@ -110,6 +111,7 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       },
       openRecords: (source, request) => openRecords(engine, { ...request, ...source }),
       replayCommit: (source, request) => replayCommit(engine, { ...request, ...source }),
+      replayInSteps: (source, request) => replayInSteps(engine, { ...request, ...source }),
       ...engine.pointInTime,
       plan(source, target, manifests) {
         const openArchive = (systemId: string) => engine.openArchive(source, systemId)

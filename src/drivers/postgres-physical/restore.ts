@@ -301,6 +301,9 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     guard,
     setup,
     promoteAt,
+    binDir,
+    listing,
+    archiveGet: served.archiveGet,
   }
 }
 

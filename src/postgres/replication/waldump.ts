@@ -191,6 +191,12 @@ export function parseRowAddresses({ description }: WalRecord): { ended?: string;
   return { ended: `(${oldBlock},${first})`, created: second && `(${block},${second})` }
 }
 
+/** Returns the numbers of the table pages that a heap record changes, and the OID of their tablespace. */
+export function parsePages({ description }: WalRecord): { tablespace: number; pages: number[] } {
+  const blocks = [...description.matchAll(/blkref #\d+: rel (\d+)\/\d+\/\d+ blk (\d+)/g)]
+  return { tablespace: Number(blocks[0]?.[1]), pages: blocks.map(([, , page]) => Number(page)) }
+}
+
 /** Returns the OIDs of the relations in a database on which a record takes an ACCESS EXCLUSIVE lock. */
 export const parseLocks = ({ description }: WalRecord, database: number): number[] =>
   [...description.matchAll(/xid \d+ db (\d+) rel (\d+)/g)].flatMap(([, db, oid]) =>
