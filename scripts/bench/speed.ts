@@ -20,9 +20,10 @@ const COPY = 'restored'
 const EARLIER = 'the build of --baseline'
 
 /** The default `--size` produces 4 million orders, and a database of 1.7 GB. */
-const ORDERS_PER_BYTE = 4e-3
+export const ORDERS_PER_BYTE = 4e-3
 
-const createTablesSql = (orders: number, customers = Math.ceil(orders / 10)) => `
+/** Returns the SQL that creates and fills `customers`, `orders` and `events`. */
+export const createTablesSql = (orders: number, customers = Math.ceil(orders / 10)) => `
   create table customers as select n as id, md5(n::text)::uuid as token, 'user' || n || '@example.org' as email,
     now() - n * interval '17 seconds' as created,
     jsonb_build_object('plan', n % 4, 'tags', jsonb_build_array(md5((n * 3)::text), n % 97)) as settings

@@ -1,5 +1,5 @@
-/** Times the undo of one transaction against a repair with `--time`, and the search of the WAL against `pg_waldump`. */
-import { mkdir, readdir, rm, statfs } from 'node:fs/promises'
+/** Times the preview of an undo for mistakes of several sizes, and the search of the WAL against `pg_waldump`. */
+import { mkdir, readdir, readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import type { WalSearch } from '../../src/contract/undo.ts'
@@ -8,16 +8,16 @@ import { until } from '../../src/util/concurrency/wait.ts'
 import { run } from '../../src/util/process/run.ts'
 import { type Cluster, createCluster } from '../toolbox/postgres.ts'
 import type { Bench } from './bench.ts'
-import { fillOrderTables } from './fill.ts'
+import { measureCpuBudget } from './cpu-budget.ts'
 import { installPackage, startHoldfastUp } from './installation.ts'
 import { DATABASE } from './names.ts'
 import { formatBusyCores, measureInRounds, type Variant } from './rounds.ts'
 import { buildBytesRow, buildComparisonRow } from './rows.ts'
+import { createTablesSql, ORDERS_PER_BYTE } from './speed.ts'
 import { createKeys } from '../installation.ts'
 
 export const UNDO_PARTS = ['undo', 'undo-search']
 const SMALL = 'small'
-const SAMPLE_MS = 100
 
 /** These tables take 50 MB. */
 const SMALL_TABLES_SQL = ['contacts', 'notes', 'visits', 'tasks']
@@ -37,7 +37,9 @@ export async function benchUndo(given: Bench, selected: readonly string[]): Prom
   const bench = { ...given, cluster, ...(await createKeys(given.dir)) }
   await cluster.query(`create database ${SMALL}`)
   await cluster.query(SMALL_TABLES_SQL, SMALL)
-  if (selected.includes('undo')) await fillOrderTables(cluster, { ...bench, size: 2 * bench.size }, 4)
+  if (selected.includes('undo'))
+    for (const sql of [createTablesSql(countEvents(bench)), 'vacuum (freeze, analyze)', 'checkpoint'])
+      await cluster.query(sql, DATABASE)
 
   const current = await startBuild(bench, 'current', await installPackage(bench))
   if (selected.includes('undo')) await benchRepair(bench, current)
@@ -62,6 +64,7 @@ async function startBuild(bench: UndoBench, name: string, holdfast: string) {
     archives: { [name]: { repository: 'hot' } },
     sources: {
       server: { ...common, ...physical, connection: cluster.connection('postgres') },
+      shop: { ...common, driver: 'postgres-logical', walSource: 'server', connection: cluster.connection(DATABASE) },
       [SMALL]: { ...common, driver: 'postgres-logical', walSource: 'server', connection: cluster.connection(SMALL) },
     },
   }
@@ -70,54 +73,83 @@ async function startBuild(bench: UndoBench, name: string, holdfast: string) {
   return { ...up, holdfast, scratchDir, path, configFile: join(dir, name, 'holdfast.yaml') }
 }
 
-async function benchRepair(bench: UndoBench, current: Build): Promise<void> {
-  const { cluster, baseline } = bench
-  const earlier = baseline ? await startBuild(bench, 'earlier', baseline) : current
-  const time = new Date().toISOString()
-  await cluster.query('delete from contacts where id % 500 = 0', SMALL)
+const countEvents = ({ size }: Bench): number => Math.round(size * ORDERS_PER_BYTE)
 
-  const measure = (name: string, build: Build, ...options: string[]) => {
-    const bytes: number[] = []
-    let instance = ''
-    const variant: Variant = {
-      name,
-      async run() {
-        const preview = () => build.run<RestoreReport>('restore', SMALL, '--table', 'contacts', ...options)
-        const { result, peakBytes } = await measureDisk(build.scratchDir, preview)
-        if (result.tables?.[0]?.counts?.restored !== 100 || (options.length === 0 && !result.undo))
-          throw new Error(JSON.stringify(result))
-        bytes.push(peakBytes)
-        instance = result.instance
-      },
-      // The kept states would save the next round its replay.
-      async after() {
-        await build.run('instance', 'discard', SMALL, instance)
-        for (const entry of await readdir(build.scratchDir))
-          if (entry.startsWith('pitr-undo')) await rm(join(build.scratchDir, entry), { recursive: true })
-      },
-    }
-    return { ...variant, bytes }
+/** Returns a variant that previews the return of `rows` events, and records the peak memory of the worker. */
+function previewUndo({ cluster }: UndoBench, build: Build, name: string, rows: number, ...options: string[]) {
+  const bytes: number[] = []
+  let instance = ''
+  const preview = async () => {
+    const result = await build.run<RestoreReport>('restore', 'shop', '--table', 'events', ...options)
+    const [{ counts, rowChanges } = {}] = result.tables ?? []
+    if (!result.undo || (rowChanges?.returned ?? counts?.restored) !== rows) throw new Error(JSON.stringify(result))
+    instance = result.instance
   }
-  const undo = measure('undo of 100 rows', current)
-  const timed = measure(baseline ? '--time with the build of --baseline' : '--time', earlier, '--time', time)
-  const samples = await measureInRounds([undo, timed], { ...bench, warm: false })
-  const labels = { name: undo.name, against: timed.name, limit: formatBusyCores(samples, undo.name, bench.cores) }
-  bench.add(
-    buildComparisonRow(labels, samples.seconds[undo.name] ?? [], samples.seconds[timed.name] ?? [], { factor: 0.4 }),
-  )
-  bench.add(
-    buildBytesRow({ ...labels, name: 'its peak disk space', limit: 'the one database' }, undo.bytes, timed.bytes, 0.2),
-  )
-  if (baseline) await earlier.stop({ graceMs: 60_000 })
+  const variant: Variant = {
+    name,
+    async run() {
+      const server = Number.parseInt(await readFile(join(cluster.dataDir, 'postmaster.pid'), 'utf8'), 10)
+      bytes.push((await measureCpuBudget({ worker: build.pid, server }, preview)).peakMb * 1e6)
+    },
+    // The kept changes would save the next round its replay.
+    async after() {
+      await build.run('instance', 'discard', 'shop', instance)
+      for (const entry of await readdir(build.scratchDir))
+        if (entry.startsWith('pitr-undo')) await rm(join(build.scratchDir, entry), { recursive: true })
+    },
+  }
+  return { ...variant, bytes }
 }
 
-/** Returns the largest growth of the file system of `dir` while `work` runs. */
-async function measureDisk<T>(dir: string, work: () => Promise<T>) {
-  const readFree = () => statfs(dir).then(({ bfree, bsize }) => bfree * bsize)
-  const samples = [await readFree()]
-  const timer = setInterval(async () => samples.push(await readFree()), SAMPLE_MS)
-  const result = await work().finally(() => clearInterval(timer))
-  return { result, peakBytes: (samples[0] as number) - Math.min(...samples) }
+async function benchRepair(bench: UndoBench, current: Build): Promise<void> {
+  const { cluster, baseline } = bench
+  const events = countEvents(bench)
+  const compare = async (measured: Variant, other: Variant, factor?: number) => {
+    const samples = await measureInRounds([measured, other], { ...bench, warm: false })
+    const { name } = measured
+    const labels = { name, against: other.name, limit: formatBusyCores(samples, name, bench.cores) }
+    if (factor)
+      bench.add(buildComparisonRow(labels, samples.seconds[name] ?? [], samples.seconds[other.name] ?? [], { factor }))
+    return labels
+  }
+  const readNextXid = async () =>
+    Number(await queryValue(cluster.connection(DATABASE), 'select pg_snapshot_xmax(pg_current_snapshot())::text'))
+  // Returns the options that name the transactions of a mistake.
+  const makeMistake = async (sql: string) => {
+    const first = await readNextXid()
+    await cluster.query(sql, DATABASE)
+    return ['--undo', `${first}..${(await readNextXid()) - 1}`]
+  }
+  const scattered = (rows: number, offset: number) =>
+    `select n * ${Math.floor(events / rows)} - ${offset} from generate_series(1, ${rows}) n`
+
+  const earlier = baseline && (await startBuild(bench, 'earlier', baseline))
+  await makeMistake(`delete from events where id in (${scattered(100, 0)})`)
+  if (earlier) {
+    const other = previewUndo(bench, earlier, 'the build of --baseline', 100)
+    await compare(previewUndo(bench, current, 'preview for 100 rows', 100), other, 0.4)
+    await earlier.stop({ graceMs: 60_000 })
+  } else bench.say('to compare the preview with another build, add --baseline PATH')
+
+  const single = await makeMistake(`delete from events where id in (${scattered(1000, 1)})`)
+  const loop = await makeMistake(`do $$ declare next int8; begin for next in ${scattered(1000, 2)}
+    loop delete from events where id = next; commit; end loop; end $$`)
+  await compare(
+    previewUndo(bench, current, 'preview for 1,000 transactions', 1000, ...loop),
+    previewUndo(bench, current, 'one transaction of 1,000 rows', 1000, ...single),
+    3,
+  )
+
+  // By default, these are 20,000 rows and 2 million.
+  const [few, many] = [events / 200, events / 2]
+  const remove = (rows: number) =>
+    makeMistake(`delete from events where id in (select id from events order by id limit ${rows})`)
+  const small = previewUndo(bench, current, `${few} rows`, few, ...(await remove(few)))
+  const large = previewUndo(bench, current, `preview for ${many} rows`, many, ...(await remove(many)))
+  const labels = await compare(large, small)
+  bench.add(
+    buildBytesRow({ ...labels, name: `peak memory of the worker for ${many} rows` }, large.bytes, small.bytes, 1.25),
+  )
 }
 
 /** Each transaction updates a row of the searched table and one of another, and inserts a third. */

@@ -2,6 +2,7 @@
  * Quickstart steps 2 to 7: load data, apply schedules, take and verify two backups, and recover from operator
  * mistakes.
  */
+import { listTablesToCopyBack } from '../../src/contract/table-preview.ts'
 import { describeCandidate } from '../../src/contract/undo.ts'
 import { formatCopyBackCommand } from '../../src/core/shell.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
@@ -148,19 +149,27 @@ export async function recoverFromMistake(session: QuickstartSession): Promise<st
   return `${found} of ${expected} rows recovered, WAL replay stopped at ${session.report.pitr.stoppedAt}`
 }
 
-/** Deletes rows that no dump has, and brings them back without a time. A deliberate deletion stays. */
+/** Deletes a customer that no dump has, and undoes that in three tables without a time. A deliberate deletion stays. */
 export async function undoTransaction(session: QuickstartSession): Promise<string> {
   const { primary } = session
-  const request = { source: 'shop-logical', tables: ['public.pgbench_tellers'], requestedBy: 'quickstart' }
-  await primary.query('insert into pgbench_tellers (tid, bid, tbalance) select -n, 1, 0 from generate_series(1, 892) n')
-  await primary.query('delete from pgbench_tellers where tid < -1')
-  await primary.query('delete from pgbench_tellers where tid = -1')
+  const request = { source: 'shop-logical', tables: ['public.customers'], requestedBy: 'quickstart' }
+  await primary.query(`create table customers (id int primary key); insert into customers values (1), (2);
+    create table invoices (id int primary key, customer int references customers on delete cascade);
+    create table tickets (id int primary key, customer int references customers on delete set null);
+    insert into invoices select n, 1 from generate_series(1, 891) n; insert into tickets select n, 1 from generate_series(1, 75) n`)
+  await primary.query('delete from tickets where id = 75')
+  await primary.query('delete from customers where id = 1')
 
-  session.say(`deleted new rows; holdfast restore ${request.source} --table ${request.tables[0]}`)
-  const { undo, instance, warnings = [] } = await runWorkflow(session, 'restore', request)
+  session.say(`deleted a new customer; holdfast restore ${request.source} --table ${request.tables[0]}`)
+  const { undo, instance, tables, warnings = [] } = await runWorkflow(session, 'restore', request)
   if (!undo) throw new Error(`the transaction was not found: ${warnings.map(formatWarning).join('; ')}`)
-  await runWorkflow(session, 'copyBack', { ...request, instance })
-  const { length } = await primary.query('select from pgbench_tellers where tid < 0')
-  if (length !== undo.deleted) throw new Error(`${length} of ${undo.deleted} rows came back`)
-  return `${describeCandidate(undo)}; exactly those are back`
+
+  // The tickets get their customer back, which changes live rows and so needs the fingerprint of the database.
+  const [database] = await primary.query(`select concat_ws('/', system_identifier, datname, oid) as fingerprint
+    from pg_control_system(), pg_database where datname = current_database()`)
+  const confirm = String(database?.['fingerprint'])
+  await runWorkflow(session, 'copyBack', { ...request, instance, tables: listTablesToCopyBack(tables), confirm })
+  const { length } = await primary.query('select from invoices union all select from tickets where customer = 1')
+  if (length !== 891 + 74) throw new Error(`${length} of ${891 + 74} rows came back`)
+  return `${describeCandidate(undo)}; all of that is undone`
 }
