@@ -1,4 +1,4 @@
-/** Replays the WAL in a hot standby that waits at chosen records, and goes on without a restart. */
+/** Replays the WAL in a hot standby that waits at chosen records, and continues without a restart. */
 import { rename, rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { setTimeout as delay } from 'node:timers/promises'

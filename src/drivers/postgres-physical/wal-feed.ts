@@ -97,7 +97,7 @@ export class WalFeed {
 
   async #finishSegment(awaitReplay: (lsn: bigint) => Promise<void>): Promise<void> {
     await this.#write(this.#segmentBytes)
-    // The standby cannot reach a segment that lies inside one large record.
+    // The standby cannot reach a segment that holds only a part of a large record.
     if (this.#wal.readUInt32LE(CONTINUATION_OFFSET) < this.#segmentBytes / 2) await awaitReplay(this.#start)
     await this.#load(this.#number + 1)
   }
@@ -113,7 +113,7 @@ export class WalFeed {
     this.#number = number
     this.#written = 0
 
-    // Otherwise the standby could go on in a segment that it has fetched earlier, or in one of the parent timeline.
+    // Otherwise the standby could continue in a segment that it fetched earlier, or in a segment of the parent timeline.
     await this.#clear(number + 1)
   }
 

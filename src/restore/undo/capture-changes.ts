@@ -40,7 +40,7 @@ export interface CaptureRequest {
   found: Pick<MistakeSearch, 'history' | 'window' | 'database' | 'liveTables' | 'repository' | 'reader'>
   /** At least one, in commit order. */
   transactions: readonly WalTransaction[]
-  /** The tables whose rows the dump must have, as the user typed them. The result omits those that did not exist. */
+  /** The tables whose rows the dump must have, as the user typed them. The result omits unknown tables. */
   wholeTables: readonly string[]
   /** The directory of an empty temporary repository. It receives the dump and the files. */
   into: string
@@ -212,7 +212,7 @@ async function visitAll(replay: Replay, standby: SteppedStandby, visits: readonl
       await visit.advance()
       if (standby.restarts !== restarts) return undefined
 
-      // A standby keeps each lock until the commit, even one that VACUUM has released long before.
+      // A standby keeps each lock until the commit, even if VACUUM released it much earlier.
       const isRead = await visit.read(client, false).catch((error: { code?: string }) => {
         if (error.code !== LOCK_NOT_AVAILABLE) throw error
       })
@@ -293,7 +293,7 @@ async function dumpBefore(replay: Replay, standby: SteppedStandby) {
   return needsCopy ? standby.withPromotedCopy(dump) : dump()
 }
 
-/** Lists the later renames of the requested tables, of those that a step has touched, and of their ancestors. */
+/** Lists the later renames of the requested tables, of the tables that a step has touched, and of their ancestors. */
 function listNeededRenames({ found, steps, wholeTables }: Replay, before: TableFiles) {
   const files = new Set(
     steps.flatMap(({ pages, transaction }) => [...pages.keys(), ...transaction.removed.map(({ file }) => file)]),

@@ -25,7 +25,7 @@ const LARGE_OBJECT_CATALOGS = [2613, 2995]
 /** The most serious comes first. */
 const DDL_ORDER = ['dropped', 'truncated', 'altered'] as const
 
-/** The rows of a table on one side of a commit: those of the changed pages, all of them, or both. */
+/** The rows of a table on one side of a commit: from the changed pages, from the whole table, or both. */
 interface Reading {
   table: ReadableTable
   pages?: RowSpool
@@ -47,7 +47,7 @@ interface Entry {
   ddl?: CapturedTable['ddl']
 }
 
-/** What a commit did to one table or partition. */
+/** The effect of a commit on one table or partition. */
 interface TableChange {
   original: OriginalTable
   oid: number
@@ -86,7 +86,7 @@ export class ChangeRecorder {
     this.#spoolDir = spoolDir
   }
 
-  /** Reads tables just before a step locks them. Nobody else can change them until its commit. */
+  /** Reads tables just before a step locks them. No other transaction can change them until its commit. */
   async readBeforeLock(client: Client, step: Step, oids: readonly number[]): Promise<void> {
     await this.#readBefore(client, step, (await describeTables(client, oids, new Map())).tables)
   }
@@ -156,7 +156,7 @@ export class ChangeRecorder {
     return this.#linkTargets.get(`${step} ${file}`)
   }
 
-  /** Completes the files of the versions, and creates those of the links. */
+  /** Completes the files of the versions, and creates empty files for the links. */
   async finish(): Promise<{ tables: CapturedTable[]; oids: number[]; definitions: string[]; warnings: Warning[] }> {
     const entries = this.#listEntries()
     const tables = await Array.fromAsync(entries, async ({ original, versions, ddl }): Promise<CapturedTable> => {

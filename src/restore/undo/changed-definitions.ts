@@ -62,7 +62,7 @@ const listRelationNames = (definitions: readonly Definition[]) =>
 /** An object with its digests before the first change and after the last. `owner` is the label of its table or view. */
 type NetChange = { kind: string; owner?: string; before?: string; after?: string }
 
-/** Sums up the changes of many commits. Objects are matched by name, so one that is dropped and created alike is unchanged. */
+/** Sums up the changes of many commits. Objects are matched by name, so an identical replacement is no change. */
 export class DefinitionChanges {
   /** By label, such as `index a of public.b`. */
   readonly #changes = new Map<string, NetChange>()

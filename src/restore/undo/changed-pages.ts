@@ -22,7 +22,7 @@ export class ChangedPages {
   }
 
   add(page: number): void {
-    // An update alternates between the page of the old version and that of the new one.
+    // An update alternates between the pages of the old and the new version.
     if (this.#ranges.slice(-2).some(([first, last]) => first <= page && page <= last)) return
     if (this.#ranges.push([page, page]) > 2 * this.#mergedLength + 1000) this.listRanges()
   }

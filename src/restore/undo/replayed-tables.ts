@@ -10,7 +10,7 @@ import { type Lines, splitLines } from './row-spool.ts'
 /**
  * Settings for a session that reads row versions.
  * - Scans return rows in the order of their addresses.
- * - Only the replay holds locks, and it does not go on during a query. So a wait for a lock is pointless.
+ * - Only the replay holds locks, and it does not advance during a query. So a wait for a lock is pointless.
  */
 export const READER_SETTINGS_SQL = `set synchronize_seqscans = off; set max_parallel_workers_per_gather = 0; set enable_seqscan = off;
   set plan_cache_mode = force_generic_plan; set lock_timeout = '100ms'`

@@ -1,5 +1,5 @@
 /** Captures the changes of real transactions, and compares them with what their statements returned. */
-import { readFile } from 'node:fs/promises'
+import { readFile, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { loadInventories } from '../../../src/config/discovery/load-inventories.ts'
@@ -178,5 +178,22 @@ describe.each([14, 18] as const)('a capture on PostgreSQL %i', { timeout: 200_00
       ['public.reindexed', ['3 f {1,n1}'], undefined],
       ['public.unsafe', ['2 f {"2","n2"}', String.raw`2 t {"2","a\\"\\\\b"}`], [1, 1, 1]],
     ])
+  })
+
+  it('continues across a raised limit, a prepared transaction and a promotion', async () => {
+    const xids = await commitEach('delete from items where id = 15001')
+    await sql('alter system set max_prepared_transactions = 1')
+    await site.cluster.stop().then(() => site.cluster.start())
+    await sql(`begin; delete from items where id = 15002; prepare transaction 'mistake'`)
+    xids.push(Number(await queryValue(site.cluster.connection(), 'select transaction::text from pg_prepared_xacts')))
+    await sql(`commit prepared 'mistake'`)
+
+    await site.cluster.stop()
+    await writeFile(join(site.cluster.dataDir, 'standby.signal'), '')
+    await site.cluster.start()
+    await sql('select pg_promote()')
+    xids.push(...(await commitEach('delete from items where id = 15003')))
+    const { tables } = await capture(xids)
+    expect(tables['public.items']?.rows).toEqual([1, 2, 3].map((step) => `${step} f {1500${step},n1500${step}}`))
   })
 })
