@@ -13,7 +13,7 @@ import { isProposable, readTableHistories } from '../../src/repository/catalog/t
 import { createPointLister } from '../../src/restore/source-repositories.ts'
 import { createLiveRowFilter } from '../../src/restore/tables/diff-backups.ts'
 import { type LossQuery, prepareRevertedChanges, searchBackups } from '../../src/restore/tables/search-backups.ts'
-import type { UndoCandidate } from '../../src/contract/undo.ts'
+import type { UndoCandidate, UndoneTransaction } from '../../src/contract/undo.ts'
 import type { CapturedChanges } from '../../src/restore/changes/captured-changes.ts'
 import { prepareChanges } from '../../src/restore/changes/prepare-changes.ts'
 import { withContext } from '../runtime/heartbeat-context.ts'
@@ -118,7 +118,7 @@ export async function saveLaterChanges(
   const query = toLossQuery(services, request, instance, signal)
   if (mistake) {
     const { changeSet, changed, named } = await prepareChanges({ ...request, ...query }, mistake)
-    const undo = { ...mistake.candidate, changed: changed.length > 0 ? changed.slice(0, MAX_LISTED_TABLES) : undefined }
+    const undo = completeCandidate(mistake, changed)
     const undoneColumns = request.revert && changeSet.tables.flatMap((table) => table.changed)
     return { changeSet, undo, undoneColumns, conditionTables: named }
   }
@@ -130,6 +130,24 @@ export async function saveLaterChanges(
       Date.parse(createdAt) > Date.parse(getHistoryTime(restored)) && counts?.['rows'] !== undefined,
   )
   return prepareRevertedChanges(query, { from: request, to })
+}
+
+/** Adds what only the replay has shown: the changed columns, and the names of dropped tables that no backup has. */
+function completeCandidate(
+  { candidate, tables }: CapturedMistake,
+  changed: UndoneTransaction['changed'] = [],
+): UndoneTransaction {
+  const isUnnamed = (name: string) => !candidate.moreTables && !candidate.tables.some(({ table }) => table === name)
+  const dropped = tables.flatMap(({ name, ddl }) =>
+    ddl === 'dropped' && candidate.table === undefined && isUnnamed(name)
+      ? { table: name, ddl, deleted: 0, updated: 0, inserted: 0 }
+      : [],
+  )
+  return {
+    ...candidate,
+    tables: [...dropped, ...candidate.tables].slice(0, MAX_LISTED_TABLES),
+    changed: changed.length > 0 ? changed.slice(0, MAX_LISTED_TABLES) : undefined,
+  }
 }
 
 /** Creates the activity that searches the backups of a source. */

@@ -130,7 +130,8 @@ export const WORKFLOWS = {
     example: { source: 'orders', target: { time: '2026-01-15T12:00:00Z' } },
   },
   copyBack: {
-    description: 'Copy dropped tables, missing rows or old values from a restored instance into the live database',
+    description:
+      'Undo a mistake, or copy tables, missing rows or old values from a restored instance into the live database',
     get schema() {
       return discardInput
         .extend({
@@ -171,10 +172,6 @@ export const WORKFLOWS = {
         .refine(({ revert, into, dependents, tables }) => !revert || (!into && !dependents && tables.length === 1), {
           error: 'a revert takes one table, and neither into nor dependents',
           path: ['revert'],
-        })
-        .refine(({ revert, confirm }) => revert || !confirm, {
-          error: 'only a revert takes a fingerprint',
-          path: ['confirm'],
         })
     },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', tables: ['public.orders'], requestedBy: 'ana' },

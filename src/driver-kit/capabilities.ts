@@ -120,8 +120,6 @@ export interface PointInTime<C> {
     source: SourceContext<C>,
     request: DriverContext & { manifest: Manifest; timeline: number; dir: string },
   ): Promise<WalRecordReader>
-  /** Replays the WAL up to a commit and then past it, in a temporary instance. The caller must destroy `dir`. */
-  replayCommit?(source: SourceContext<C>, request: CommitReplayRequest): Promise<void>
   /** Replays the WAL in a temporary instance, as far as `request.use` asks. The caller must destroy `dir`. */
   replayInSteps?(source: SourceContext<C>, request: SteppedReplayRequest): Promise<void>
   /** Streams the live server's WAL until the server stops. Throws if the connection or the store fails. */
@@ -176,23 +174,6 @@ export interface WalRecordReader {
     managers: readonly ResourceManager[],
     onLines: (lines: string[]) => Promise<void> | void,
   ): Promise<boolean>
-}
-
-/** A replay of one database to both sides of a commit. Each connection string leads to the database `template1`. */
-export interface CommitReplayRequest
-  extends DriverContext,
-    Pick<RestoreJob<unknown>, 'manifest' | 'artifacts' | 'dir'> {
-  /** The start of the commit record. */
-  lsn: string
-  timeline: number
-  /** If set, the files of other databases may be left out. `bytes` estimates the size of this one. */
-  onlyDatabase?: { oid: number; bytes: number }
-  /**
-   * Reads the state before the commit. The instance is read-only, and has the locks of the open transactions.
-   * `promoteCopy` starts a copy without either limit.
-   */
-  readBefore(connection: string, promoteCopy: () => Promise<string>): Promise<void>
-  readAfter(connection: string): Promise<void>
 }
 
 /** A replay that waits at chosen WAL records. */

@@ -61,8 +61,8 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     )
     expect([ids, await count('carts'), await count('lines')]).toEqual([[2, 3], 118, 100])
 
-    const again = await preview('carts')
-    expect([again.undo, again.text]).toEqual([undefined, expect.stringMatching(/of public.carts.* \(undone\)/)])
+    const again = await site.cli('restore', 'orders', '--table', 'carts')
+    expect([again.code, again.stderr]).toEqual([2, expect.stringContaining('undone already')])
   })
 
   it('reverts an UPDATE, keeps the edits around it, and does not propose its own repair', async () => {

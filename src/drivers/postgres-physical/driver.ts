@@ -22,7 +22,7 @@ import { listValidDatabases } from './invalid-databases.ts'
 import { pgbackrestEngine } from './pgbackrest/engine.ts'
 import { preflight } from './preflight.ts'
 import { checkpointAfterPromotion } from './backup-end-barrier.ts'
-import { openRecords, replayCommit } from './replay-commit.ts'
+import { openRecords } from './open-records.ts'
 import { replayInSteps } from './replay-in-steps.ts'
 import { planReplayRange } from './replay-range.ts'
 import { restore } from './restore.ts'
@@ -110,7 +110,6 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
         return { list: () => archive.archive(), has: archive.hasWal, fetch: archive.archiveGet }
       },
       openRecords: (source, request) => openRecords(engine, { ...request, ...source }),
-      replayCommit: (source, request) => replayCommit(engine, { ...request, ...source }),
       replayInSteps: (source, request) => replayInSteps(engine, { ...request, ...source }),
       ...engine.pointInTime,
       plan(source, target, manifests) {

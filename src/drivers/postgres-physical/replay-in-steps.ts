@@ -182,7 +182,7 @@ class Standby implements SteppedStandby {
 }
 
 /** A database that is newer than the base backup may be a clone of another one, and would then consist of its zeros. */
-export function selectPart({
+function selectPart({
   manifest,
   onlyDatabase,
 }: Pick<SteppedReplayRequest, 'manifest' | 'onlyDatabase'>): ClusterPart | undefined {
@@ -195,7 +195,7 @@ export function selectPart({
 }
 
 /** Copies the files of a stopped instance, and returns a function that puts the copies in their place. */
-export async function saveFiles({ dataDir, workDir }: InstanceDirs, signal: AbortSignal): Promise<() => Promise<void>> {
+async function saveFiles({ dataDir, workDir }: InstanceDirs, signal: AbortSignal): Promise<() => Promise<void>> {
   const folders = [dataDir, join(workDir, 'tablespaces')]
   for (const folder of folders)
     await run({ program: 'cp', args: ['-a', '--reflink=auto', '--', folder, `${folder}-saved`] }, { signal })
@@ -206,7 +206,7 @@ export async function saveFiles({ dataDir, workDir }: InstanceDirs, signal: Abor
 }
 
 /** A prepared transaction keeps its locks after a promotion. */
-export async function rollBackPrepared(connection: string, part: ClusterPart | undefined): Promise<void> {
+async function rollBackPrepared(connection: string, part: ClusterPart | undefined): Promise<void> {
   const prepared = await queryRows<{ database: string; sql: string }>(
     connection,
     `select d.datname::text as database, format('rollback prepared %L', p.gid) as sql

@@ -280,15 +280,6 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     return position
   })
 
-  /** Starts the instance again after it was stopped in its pause, and promotes it at `stop`. */
-  const promoteAt = (stop: RecoveryStop) =>
-    serveWal(served, dirs.workDir, job.signal, async (signal) => {
-      const { dataDir } = dirs
-      const changed = { ...settings, ...recoverySettings(stop, recovery.timeline) }
-      await rm(`${dataDir}.log`, { force: true })
-      await replay({ ...job, signal }, { dataDir, binDir, connection }, changed)
-      await promoteRestoredInstance(connection, signal)
-    })
   const target: RestoredInstance = { kind: stopAt ? 'new-instance' : 'scratch', dir, connection, database }
   return {
     target,
@@ -300,7 +291,6 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     bundledWalDir,
     guard,
     setup,
-    promoteAt,
     binDir,
     listing,
     archiveGet: served.archiveGet,

@@ -57,7 +57,7 @@ interface Entry {
  * Builds the change set, and loads the old rows of those tables into the instance that may have to be created.
  *
  * @returns Also the columns that the whole mistake has changed, and the qualified names of the requested tables.
- * @throws NOT_FOUND if a requested table did not exist before the mistake.
+ * @throws NOT_FOUND if a requested table did not exist before the mistake, or if it has changed none of them.
  * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
  */
 export async function prepareChanges(request: ChangeRequest, captured: CapturedChanges & { dir: string }) {
@@ -76,6 +76,11 @@ export async function prepareChanges(request: ChangeRequest, captured: CapturedC
   const named = await withRestoredSession(request.restored, signal, async (restored) => {
     const named = await Array.fromAsync(request.tables, (typed) => requireTable(restored, typed))
     const entries = await readEntries(restored, captured, named)
+    if (named.length > 0 && !entries.some(({ isNamed }) => isNamed))
+      throw errors.notFound(`These transactions did not change ${formatShortList(request.tables)}`, {
+        object: request.tables[0],
+        next: `leave out --table to undo their changes of ${formatShortList(captured.tables.map(({ name }) => name))}`,
+      })
     const whole = await Array.fromAsync(entries, ({ captured, rows }) => summarizeChanges(restored, captured, rows))
     for (const [index, { changed: columns }] of whole.entries())
       if (columns.length > 0) changed.push({ table: entries[index]?.captured.name ?? '', columns })

@@ -307,7 +307,7 @@ function listNeededRenames({ found, steps, wholeTables }: Replay, before: TableF
   const newNames = Object.entries(found.liveTables).flatMap(([name, [oid]]) =>
     needed.has(oid) && !before[name] ? name : [],
   )
-  return listRenames(before, found.liveTables, [...wholeTables, ...newNames], () => false)
+  return listRenames(before, found.liveTables, [...wholeTables, ...newNames])
 }
 
 /** Warns of the unlogged tables that a step has emptied, and of the unlogged partitions and children of `captured`. */

@@ -181,7 +181,9 @@ export class ChangeRecorder {
       warnings: toWarnings(
         'not-restored',
         this.#missed.size > 0 ? missed : undefined,
-        this.#hasLargeObjects ? 'The mistake has also changed large objects. Only the missing objects that restored values refer to come back' : undefined,
+        this.#hasLargeObjects
+          ? 'The mistake has also changed large objects. Only the missing objects that restored values refer to come back'
+          : undefined,
       ),
     }
   }

@@ -223,8 +223,8 @@ function createTally(query: CandidateQuery) {
     if (group.first.position < startLsn) return
     if (tables.mayReplaceFile(transaction)) rewrites.push(transaction)
     if (searched.table === undefined && tables.dropsUnknownTable(transaction)) {
-      if (tables.isKnown) unknownDrops += 1
-      else searched.ddl = 'dropped'
+      if (tables.mayDropSearchedTable(transaction)) searched.ddl = 'dropped'
+      else unknownDrops += 1
     }
 
     // DDL is judged one transaction at a time.

@@ -14,22 +14,15 @@ export interface TableRename {
 /**
  * Lists the tables that were renamed or moved to another schema after the state `before`. A table keeps its name if the
  * request uses that name, or if another table had the new one.
- *
- * @param isNeeded - Receives the file node of a table that was not requested.
  */
-export function listRenames(
-  before: TableFiles,
-  live: TableFiles,
-  typedNames: readonly string[],
-  isNeeded: (file: number) => boolean,
-): TableRename[] {
+export function listRenames(before: TableFiles, live: TableFiles, typedNames: readonly string[]): TableRename[] {
   const liveNames = new Map(Object.entries(live).map(([name, [oid]]) => [oid, name]))
   const requested = new Set(listTableParts(live, typedNames).map(({ oid }) => oid))
   const named = new Set(listTableParts(before, typedNames).flatMap(({ oid, name, root }) => (name === root ? oid : [])))
-  return Object.values(before).flatMap(([oid, file]) => {
+  return Object.values(before).flatMap(([oid]) => {
     const name = liveNames.get(oid)
     const isRenamed = name !== undefined && !before[name] && !named.has(oid)
-    return isRenamed && (requested.has(oid) || isNeeded(file)) ? { oid, name } : []
+    return isRenamed && requested.has(oid) ? { oid, name } : []
   })
 }
 

@@ -80,6 +80,8 @@ export class SearchedTables {
   /** The names of the tables that refer to a table: directly, and also through other tables. */
   readonly #children = new Map<string, string[]>()
   readonly #dependents = new Map<string, Set<string>>()
+  /** The OIDs of the live searched tables that no dump has. */
+  readonly #undumped = new Set<number>()
   readonly #liveOids: Set<number> | undefined
   readonly #typedNames: readonly string[]
   readonly #live: LiveCatalog | undefined
@@ -90,6 +92,8 @@ export class SearchedTables {
     this.#live = live
     this.#liveOids = live && new Set(Object.values(live.tables).map(([oid]) => oid))
     if (live) this.addCatalog(live.tables)
+    for (const { oid, name, root } of listTableParts(live?.tables ?? {}, typedNames))
+      if (name === root) this.#undumped.add(oid)
     for (const oids of live?.foreignKeys ?? []) {
       const [child, parent] = oids.map((oid) => this.#parts.get(oid)).map((part) => (part?.top ?? part)?.name)
       if (child && parent) this.#children.set(parent, [...(this.#children.get(parent) ?? []), child])
@@ -104,6 +108,7 @@ export class SearchedTables {
       if (!this.#parts.has(oid)) added.push(part)
       part.rows = Math.max(part.rows, counts[name]?.rows ?? 0)
       this.#parts.set(oid, part)
+      this.#undumped.delete(oid)
       // The first file of a table is named after its OID.
       if (file !== 0) this.files.set(oid, part).set(file, part)
     }
@@ -238,6 +243,11 @@ export class SearchedTables {
   dropsUnknownTable({ events, removed }: WalTransaction): boolean {
     const isUnknown = ({ locked }: (typeof events)[number]) => locked !== undefined && !this.#parts.has(locked)
     return removed.length > 0 && events.slice(0, 1).some(isUnknown) && events.every(({ file }) => file === undefined)
+  }
+
+  /** Returns true if such a drop may have hit a searched table: one that no catalog has, or one that was created again. */
+  mayDropSearchedTable({ events }: WalTransaction): boolean {
+    return !this.isKnown || [...this.#undumped].some((oid) => events.every(({ locked = 0 }) => locked < oid))
   }
 
   /** Returns true if a transaction has locked a searched table, and has replaced files. */
