@@ -69,9 +69,9 @@ export async function restoreToNewInstance(
   // A copy-back also needs the tables that lost rows by cascade. The configuration must allow a requested folder.
   const options = { ...requested }
   const needsRelated = tables && !mistake && input.relatedTables !== false && !revert
-  const relatedTables = mistake?.tables.map(({ name }) => name) ?? []
+  const relatedTables = mistake ? [...mistake.tables.map(({ name }) => name), ...mistake.wholeTables] : []
   if (needsRelated) relatedTables.push(...(await listRelatedTables(services, manifest, tables, signal)))
-  if (tables) options.tables = [...tables, ...relatedTables]
+  if (tables) options.tables = [...new Set([...(mistake ? [] : tables), ...relatedTables])]
   if (into !== undefined && !driver.isIntoName) options.into = await resolveRestorePath(services.config, into)
   const limit =
     tables && !mistake ? limitRestoredRows(services, manifest, { ...input, tables, relatedTables }, signal) : undefined

@@ -1,5 +1,5 @@
 /** Restores a physical backup to an isolated instance and replays WAL up to the target. */
-import { chmod, copyFile, rename, rm, stat, writeFile } from 'node:fs/promises'
+import { chmod, copyFile, rename, stat, writeFile } from 'node:fs/promises'
 import { dirname, join } from 'node:path'
 import { errors, hasErrorCode } from '../../core/errors.ts'
 import { omissionLines, omittedNames } from '../../core/points/omissions.ts'
