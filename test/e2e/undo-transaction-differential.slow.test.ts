@@ -1,99 +1,282 @@
 /**
- * Undoes random transactions from the WAL while writers run, and compares the table with a model. The model gets every
- * change but the mistake. `HOLDFAST_TEST_MINUTES=10` repeats the rounds for that long on each version, and
- * `HOLDFAST_TEST_SEED` repeats their mistakes.
+ * Undoes random mistakes with the commands that Holdfast prints, while an application writes and workers are killed. A
+ * second server gets only the writes of the application, and all tables are compared with it.
+ *
+ * `HOLDFAST_TEST_MINUTES=10` repeats the rounds for that long on each version. `HOLDFAST_TEST_SEED` repeats their plans,
+ * but not the timing of the writer. A failed round reports the seed that makes it the first round.
  */
 import { setTimeout as delay } from 'node:timers/promises'
 import { expect, it } from 'vitest'
 import { createRandom, type Random } from '../../scripts/rounds/random.ts'
-import { withClient } from '../../src/postgres/connection/client.ts'
-import { type ContinuousInstallation, openContinuous } from '../support/continuous.ts'
-import { confirmRepair, previewRepair } from '../support/undo.ts'
+import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
+import type { CopyBackResult, RestoreReport } from '../../src/contract/results.ts'
+import type { SampleRows } from '../../src/contract/table-preview.ts'
+import { type Client, connect, queryColumn, queryValue } from '../../src/postgres/connection/client.ts'
+import { formatWorkflowResult } from '../../src/results/format-result.ts'
+import { type ContinuousInstallation, openContinuous, SOURCE } from '../support/continuous.ts'
+import { buildForumSql, compareServers } from '../support/undo-rounds/forum.ts'
+import { MISTAKES, type Mistake } from '../support/undo-rounds/mistakes.ts'
+import { startWriter, type Write, type Writer } from '../support/undo-rounds/writer.ts'
 
 const SEED = Number(process.env['HOLDFAST_TEST_SEED'] ?? Date.now() % 1_000_000)
 const DURATION_MS = Number(process.env['HOLDFAST_TEST_MINUTES'] ?? 0) * 60_000
-const ROWS = 3000
-const KINDS = ['delete', 'update', 'truncate'] as const
-/** Limits the rate of the writers, which share the machine with the repair. */
-const WRITE_INTERVAL_MS = 25
+const MIN_ROUNDS = 4
 
-/** Changes one row at a time, in the table and in the model. */
-function write(site: ContinuousInstallation, table: string, firstId: number, signal: AbortSignal) {
-  return withClient(site.cluster.connection('orders'), {}, async (client) => {
-    await client.query('set search_path = public')
-    for (let step = 0; !signal.aborted; step += 1) {
-      const row = `id = ${Math.ceil(Math.random() * ROWS)}`
-      const change = [
-        `with c as (update ${table} set note = random() where ${row} returning *) update model m set note = c.note from c where m.id = c.id`,
-        `with c as (insert into ${table} values (${firstId + step}, 'new') returning *) insert into model table c`,
-        `with c as (delete from ${table} where ${row} returning id) delete from model where id in (table c)`,
-      ][step % 3]
-      const text = `begin; savepoint a; delete from ${table} where ${row}; rollback to a; ${change}; ${step % 5 ? 'commit' : 'rollback'}`
-      // The mistake may have moved the row to another partition.
-      await client
-        .query(text)
-        .catch((error) => (error.code === '40001' ? client.query('rollback') : Promise.reject(error)))
-      await delay(WRITE_INTERVAL_MS)
-    }
-  })
+/** Draws everything about a round that does not depend on timing. Consecutive seeds go through all mistakes. */
+function planRound(seed: number) {
+  const random = createRandom(seed)
+  const pick = <const T>(...items: T[]) => items[random(items.length)] as T
+  const mistake = MISTAKES[(seed * 8) % MISTAKES.length] as Mistake
+  const batchSize = mistake.shape ? pick(undefined, undefined, 12, 1) : undefined
+  const others = MISTAKES.filter(({ table, shape }) => shape && (table === 'jobs') !== (mistake.table === 'jobs'))
+  return {
+    seed,
+    mistake,
+    /** The rows of each transaction, if there are several. */
+    batchSize,
+    /** Another mistake in the same transaction. */
+    extra: !batchSize && random(4) === 0 ? pick(...others) : undefined,
+    /** The last digit of the damaged IDs. */
+    digit: pick(1, 3, 5, 7, 9),
+    touchesDamage: random(3) > 0,
+    request: pick('table', 'table', 'range', 'ids', 'table and range'),
+    kill: seed % MIN_ROUNDS === 0 ? pick('preview', 'copy-back', 'open transaction') : undefined,
+    owner: pick('postgres', 'app'),
+    backup: pick(undefined, undefined, SOURCE, 'orders'),
+    rewrites: [random(3) === 0, random(3) === 0],
+  }
+}
+type Plan = ReturnType<typeof planRound>
+
+interface Round {
+  site: ContinuousInstallation
+  second: Cluster
+  schema: string
+  plan: Plan
+  random: Random
+  totals: Record<'rounds' | 'kills' | 'conflicts' | 'exact' | 'counters' | 'proposed' | 'notProposed', number>
+  /** What a failure reports. */
+  log: string[]
 }
 
-async function runRound(site: ContinuousInstallation, round: number, random: Random): Promise<void> {
-  const sql = (text: string) => site.cluster.query(text, 'orders')
-  const sometimes = (text: string) => (random(2) === 0 ? text : '')
-  const table = `t${String.fromCharCode(97 + (round % 26)).repeat(8)}${round}`
-  const kind = KINDS[round % KINDS.length]
-  const partitions =
-    sometimes(`partition by range (id); create table ${table}_low partition of ${table} for values from (minvalue) to (${ROWS / 2});
-    create table ${table}_high partition of ${table} default`)
-  const key = kind === 'update' ? 'primary key' : sometimes('primary key')
-  await sql(`create table ${table} (id int ${key}, note text) ${partitions}; truncate model;
-    insert into model select n, md5(n::text) from generate_series(1, ${ROWS}) n; insert into ${table} table model`)
-  if (random(4) === 0) await site.cli('backup', 'whole-server')
+/** Commits the mistake, and returns the IDs of its transactions. */
+async function makeMistake(client: Client, writer: Writer, { plan, random }: Round): Promise<number[]> {
+  const { mistake, extra, digit, batchSize } = plan
+  const listIds = ({ table }: Mistake) =>
+    queryColumn(
+      client,
+      `select distinct id from ${table === 'votes' ? '(select post_id from votes) v (id)' : table} where id % 10 = ${digit} order by 1`,
+    )
+  const ids = await listIds(mistake)
+  const xids: number[] = []
+  for (let batch = ids.splice(0, batchSize ?? ids.length); batch.length > 0; batch = ids.splice(0, batchSize)) {
+    await client.query('begin')
+    if (random(3) === 0) await client.query(`savepoint a; delete from users where id % 40 = 2; rollback to a`)
+    if (random(2) === 0) await client.query('savepoint b')
+    if (extra) await client.query(extra.build((await listIds(extra)).join()))
+    const { rowCount } = [await client.query(mistake.build(batch.join()))].flat().at(-1) ?? {}
+    if (!batchSize || random(4) === 0) await writer.awaitAttempts(batchSize ? 1 : random(4))
+    if (!batchSize && random(2) === 0) await client.query('checkpoint')
 
-  const stop = new AbortController()
-  const writers = Promise.all([1e6, 2e6].map((firstId) => write(site, table, firstId, stop.signal)))
-  const hit = `id % 7 = ${random(7)}`
-  const mistakes = {
-    delete: `${sometimes(`update ${table} set note = 'doomed' where ${hit}`)}; delete from ${table} where ${hit}`,
-    update: `update ${table} set note = 'wrong' where ${hit}`,
-    truncate: `truncate ${table}`,
+    // The application may have deleted the only row of this transaction.
+    if (rowCount !== 0) xids.push(Number(await queryValue(client, 'select pg_current_xact_id()::text')))
+    await client.query(rowCount === 0 ? 'rollback' : 'commit')
+    if (batchSize && random(4) === 0) await writer.awaitAttempts(1)
   }
-  const renumber = `with c as (update ${table} set id = -id where id % 100 = 0 and not ${hit} returning id) update model set id = -id where -id in (table c)`
-  const steps = [
-    sometimes(`vacuum full ${table}`),
-    `begin; ${sometimes(`savepoint a; lock ${table}; delete from ${table}; rollback to a`)}; ${sometimes('savepoint b')}; ${mistakes[kind ?? 'delete']};
-      ${sometimes(renumber)}; ${sometimes('checkpoint')}; commit`,
-    sometimes(`vacuum full ${table}`),
-    sometimes(`begin; update ${table} set note = 'rolled back'; rollback`),
-  ]
-  const context = `seed ${SEED}, round ${round}, ${key} ${partitions}: ${steps.join('\n')}`
+  return xids
+}
+
+/** Runs a command with `--json`. If `killAt` resolves first, it kills the worker and starts another. */
+async function runCommand(round: Round, args: string[], killAt?: (signal: AbortSignal) => Promise<unknown>) {
+  const { site, totals, log } = round
+  const ended = new AbortController()
+  const running = site.cli(...args, '--json').finally(() => ended.abort())
+  log.push(`$ holdfast ${args.join(' ')}`)
+  await killAt?.(ended.signal).catch((error) => ended.signal.aborted || Promise.reject(error))
+  if (killAt && !ended.signal.aborted) {
+    await site.kill()
+    await site.start()
+    totals.kills += 1
+    log.push('(the worker was killed)')
+  }
+  const result = await running
+  log.push(`exit ${result.code} ${result.stderr}`)
+  return result
+}
+
+/** Previews the repair. Like a user, it checks a proposal, and names the transactions if that is not the mistake. */
+async function preview(round: Round, xids: readonly number[]): Promise<RestoreReport> {
+  const { site, schema, plan, random, totals, log } = round
+  const table = ['--table', `${schema}.${plan.mistake.table}`]
+  const ids = xids.flatMap((xid) => ['--undo', String(xid)])
+  const range = xids.length > 1 && plan.mistake.table !== 'votes' ? ['--undo', `${xids[0]}..${xids.at(-1)}`] : ids
+  const restore = async (options: string[], killAt?: (signal: AbortSignal) => Promise<void>) => {
+    const { stdout } = await runCommand(round, ['restore', 'orders', ...options], killAt)
+    const report = stdout === '' ? undefined : (JSON.parse(stdout) as RestoreReport)
+    if (report) log.push(...formatWorkflowResult('restore', report))
+    return report
+  }
+  const isMistake = ({ undo }: RestoreReport) =>
+    [undo?.first?.xid ?? undo?.xid, undo?.xid, undo?.transactions].join() === [xids[0], xids.at(-1), xids.length].join()
+
+  const options = { table, range, ids, 'table and range': [...table, ...range] }[plan.request]
+  const killAt = (signal: AbortSignal) => delay(random(3000), undefined, { signal })
+  let report = await restore(options, plan.kill === 'preview' ? killAt : undefined)
+  if (plan.request === 'table') {
+    const isProposed = report !== undefined && isMistake(report)
+    totals[isProposed ? 'proposed' : 'notProposed'] += 1
+    if (!isProposed && report) await site.cli('instance', 'discard', 'orders', report.instance)
+    if (!isProposed) report = await restore([...table, ...range])
+  }
+  if (!report || !isMistake(report)) throw new Error('The preview is not that of the mistake')
+  return report
+}
+
+/** Runs the copy-back that a preview prints, and confirms it. */
+async function copyBack(round: Round, report: RestoreReport) {
+  const { site, plan, random, log } = round
+  const text = formatWorkflowResult('restore', report).join('\n')
+  const [, command] = /^to copy back: holdfast (.*)$/m.exec(text) ?? []
+  if (!command) throw new Error('The preview prints no copy-back')
+  const [database] = await site.cluster.query(
+    `select system_identifier || '/orders/' || oid as id from pg_control_system(), pg_database where datname = 'orders'`,
+  )
+
+  const isWriting = `select from pg_stat_activity where datname = 'orders' and backend_xid is not null and application_name <> 'forum'`
+  const moments = {
+    'copy-back': (signal: AbortSignal) => delay(random(3000), undefined, { signal }),
+    async 'open transaction'(signal: AbortSignal) {
+      while ((await site.cluster.query(isWriting)).length === 0) await delay(10, undefined, { signal })
+      await delay(random(500), undefined, { signal })
+    },
+  }
+  const args = [...command.split(' '), `--confirm=${database?.['id']}`]
+  const { code, stdout } = await runCommand(
+    round,
+    args,
+    plan.kill && plan.kill !== 'preview' ? moments[plan.kill] : undefined,
+  )
+  if (stdout === '') throw new Error('The copy-back has failed')
+  const result = JSON.parse(stdout) as CopyBackResult & { samples?: SampleRows[] }
+  log.push(...formatWorkflowResult('copyBack', result))
+  return { code, conflicts: result.samples?.filter(({ kind }) => kind === 'conflicts') ?? [] }
+}
+
+/** Makes the mistake and repairs it, while the application writes. */
+async function damageAndRepair(round: Round, [admin, first, second]: readonly [Client, Client, Client]) {
+  const { site, plan, random } = round
+  const { mistake, batchSize, digit, touchesDamage } = plan
+  const rewrite = async (isDue?: boolean) => {
+    const tables = await queryColumn(
+      admin,
+      `select tablename from pg_tables where schemaname = current_schema and tablename in ('${mistake.table}', 'votes')`,
+    )
+    if (isDue) await admin.query(`vacuum full ${tables.join()}`)
+  }
+
+  // Only a list of IDs can tell a script from the application's transactions of the same shape.
+  const isDistinct = ({ shape }: Write) => !batchSize || plan.request === 'ids' || shape !== mistake.shape
+  const choose = createRandom(plan.seed + 1)
+  const pickAny = (count: number) => (choose(2) === 0 ? 10 * choose(count / 10) + digit : choose(count) + 1)
+  const pickEven = (count: number) => 2 * choose(count / 2) + 2
+  const allow = (pickId: typeof pickAny, ...effects: Write['effect'][]) => ({
+    pickId,
+    allows: (write: Write) => effects.includes(write.effect) && isDistinct(write),
+  })
+  const apart = mistake.shape ? allow(pickEven, 'adds', 'changes') : allow(pickEven, 'adds')
+
+  const writer = startWriter(first, second, choose, allow(pickAny, 'adds', 'changes'))
   try {
-    for (const step of steps) await sql(step)
-    const found = await previewRepair(site, table, ...(kind === 'update' ? ['--revert', 'note'] : []))
-    expect(found.undo, `${context}\n${found.text}`).toBeDefined()
-    await confirmRepair(site, found)
+    await writer.awaitAttempts(10 + random(20))
+    if (plan.backup) expect([0, 3]).toContain((await site.cli('backup', plan.backup)).code)
+    await rewrite(plan.rewrites[0])
+    if (!touchesDamage) await writer.setScope(apart)
+    const xids = await makeMistake(admin, writer, round)
+    round.log.push(`transactions ${xids.join()}`)
+
+    if (touchesDamage) await writer.setScope(allow(pickAny, 'adds', 'changes', 'takes'))
+    await rewrite(plan.rewrites[1])
+    await admin.query(`begin; update users set note = 'rolled back'; rollback`)
+    await writer.awaitAttempts(random(20))
+    const report = await preview(round, xids)
+    const leftOut = report.tables?.flatMap(({ name, isLeftOut }) => (isLeftOut ? name : [])) ?? []
+    return { leftOut, ...(await copyBack(round, report)) }
   } finally {
-    stop.abort()
-    await writers
+    await writer.stop()
   }
-  const differences = `(table ${table} except all table model) union all (table model except all table ${table}) limit 5`
-  expect(await sql(differences), context).toEqual([])
+}
+
+async function runRound(round: Round): Promise<void> {
+  const { site, second, schema, plan, totals } = round
+  const servers = { repaired: site.cluster, expected: second }
+  for (const server of Object.values(servers))
+    await server.query(
+      `create schema ${schema} authorization ${plan.owner}; set role ${plan.owner}; set search_path = ${schema}; ${buildForumSql()}`,
+      'orders',
+    )
+  await second.query(`alter table ${schema}.reviews drop constraint reviewed`, 'orders')
+
+  const open = async (server: Cluster, actor: string) => {
+    const client = await connect(server.connection('orders'))
+    await client.query(`set search_path = ${schema}; set forum.actor = ${actor}; set application_name = forum`)
+    return client
+  }
+  const clients = [
+    await open(site.cluster, 'mistake'),
+    await open(site.cluster, 'application'),
+    await open(second, 'application'),
+  ] as const
+  const { code, ...explanations } = await damageAndRepair(round, clients).finally(() =>
+    Promise.all(clients.map((client) => client.end())),
+  )
+
+  // Each difference needs a listed conflict, and each conflict needs the exit code 3.
+  const { unexplained = [], conflict = [], counter = [] } = await compareServers(servers, schema, explanations)
+  const conflicts = explanations.conflicts.flatMap(({ table, rows }) => rows.map(([key]) => `${table} ${key}`))
+  expect(unexplained.slice(0, 5), `${unexplained.length} differences are not explained`).toEqual([])
+  expect(code, 'the exit code').toBe(conflicts.length > 0 ? 3 : 0)
+  if (!plan.touchesDamage) expect(conflicts, 'conflicts in rows that nobody has touched').toEqual([])
+  totals.conflicts += new Set(conflicts).size
+  totals.counters += counter.length
+  totals.exact += Number(conflict.length + counter.length === 0)
+
+  await site.discardInstances('orders')
+  for (const server of Object.values(servers)) await server.query(`drop schema ${schema} cascade`, 'orders')
 }
 
 it.concurrent.for([14, 18] as const)(
-  'changes exactly the rows of the mistake on PostgreSQL %i',
+  'undoes exactly the mistake, in every table, on PostgreSQL %i',
   { timeout: DURATION_MS + 900_000 },
   async (version, { onTestFinished }) => {
+    const second = await createCluster({ version, dbname: 'orders' })
+    onTestFinished(() => second.destroy())
     const site = await openContinuous({ version, segmentMb: 4 })
     onTestFinished(() => site.discardInstances('orders').finally(site.close))
-    await site.cluster.query('create table model (id int primary key, note text)', 'orders')
+    for (const server of [site.cluster, second]) await server.query('create role app')
     await site.install()
 
-    const random = createRandom(SEED + version)
-    const end = Date.now() + DURATION_MS
-    let round = 0
-    while (round < KINDS.length || Date.now() < end) await runRound(site, round++, random)
-    process.stdout.write(`PostgreSQL ${version}: ${round} rounds with the seed ${SEED}\n`)
+    const totals = { rounds: 0, kills: 0, conflicts: 0, exact: 0, counters: 0, proposed: 0, notProposed: 0 }
+    for (const end = Date.now() + DURATION_MS; totals.rounds < MIN_ROUNDS || Date.now() < end; totals.rounds += 1) {
+      const plan = planRound(SEED + totals.rounds + 1000 * version)
+      const log = [`HOLDFAST_TEST_SEED=${SEED + totals.rounds}: ${JSON.stringify(plan)}`]
+      const round = {
+        site,
+        second,
+        schema: `forum${plan.seed}`,
+        plan,
+        random: createRandom(plan.seed + 2),
+        totals,
+        log,
+      }
+      await runRound(round).catch((error: Error) => {
+        error.message += `\n${log.join('\n')}`
+        throw error
+      })
+    }
+    const { rounds, kills, conflicts, exact, counters, proposed, notProposed } = totals
+    process.stdout.write(
+      `PostgreSQL ${version}, seed ${SEED}: ${rounds} rounds (${exact} without a difference), ${kills} kills, ${conflicts} conflicts, ` +
+        `${counters} counters of rows with a conflict. The search proposed ${proposed} of ${proposed + notProposed} mistakes\n`,
+    )
   },
 )
