@@ -230,6 +230,17 @@ describe('the removal of inserted rows', () => {
   })
 })
 
+it.for([
+  { user: 'postgres', request: {} },
+  { user: 'app', request: { tables: ['posts'], where: 'id > 0' } },
+])('does not count the rows again that a TRUNCATE has removed, as $user', async ({ user, request }) => {
+  const { changeSet, repair } = await makeMistake(BLOG + COUNTERS + POSTS + OWNED, 'truncate posts', request)
+  for (const table of changeSet.tables) table.ddl = 'truncated'
+  const { notes } = await repair(undefined, as(user))
+  expect(await dumpRows('live')).toEqual(await dumpRows('copy'))
+  expect(notes).toEqual([expect.stringMatching(/did not fire.*counter on public.posts/)])
+})
+
 it('limits a repair to the rows of a condition and those that refer to them', async () => {
   const request = { tables: ['users'], where: `email = 'user1'` }
   const { repair } = await makeMistake(BLOG + COUNTERS + POSTS, 'delete from users where id in (1, 2)', request)

@@ -20,6 +20,7 @@ import {
   selectOldValues,
 } from './plan-repair.ts'
 import { lookUpRemotely, runSteps, stageChanges } from './run-decisions.ts'
+import { hasBypassedTriggers } from './write-statements.ts'
 
 /** The prediction for one table. `written` is valid until the sessions end. */
 export interface ChangesPreview extends Pick<RestoredTable, 'rowChanges' | 'isUnchanged' | 'triggers'> {
@@ -75,7 +76,7 @@ export async function previewChangeSet(
         `${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`,
       )
 
-    const { triggers } = plan.existing
+    const triggers = hasBypassedTriggers(tables, !scope.changeSet.isPartial) ? [] : plan.existing.triggers
     return {
       plan,
       rowChanges,

@@ -13,7 +13,7 @@ import { isDestructive } from './change-set.ts'
 import { countDecisions, listConflicts } from './conflicts.ts'
 import { buildDecisionSteps, type RepairedTable } from './decide-changes.ts'
 import { lookUpLocally, runSteps } from './run-decisions.ts'
-import { buildCheckSteps, buildWriteStatements } from './write-statements.ts'
+import { buildCheckSteps, buildWriteStatements, hasBypassedTriggers } from './write-statements.ts'
 
 /** The tables of a repair, which are staged in the live session. */
 export interface StagedRepair {
@@ -65,6 +65,14 @@ export async function writeChanges(live: Client, repair: StagedRepair, mode: Wri
   // The changes include what the triggers did during the mistake. If firing them would do that twice, they stay off.
   const notes: string[] = []
   const { names } = findLiveTriggers(included.map(({ existing }) => existing))
+  const writeWithoutTriggers = async (reason: string) => {
+    await writeAndCheck(live, { ...repair, tables: included }, tables, withoutTriggers(mode))
+    notes.push(`These triggers did not fire, because ${reason}: ${names.join(', ')}`)
+  }
+  if (mode.triggers && hasBypassedTriggers(included, repair.hasAllEffects)) {
+    await writeWithoutTriggers('TRUNCATE or DROP did not fire them either')
+    return { tables, warnings, notes, conflicts, revokes }
+  }
   await live.query('savepoint triggers')
   try {
     await writeAndCheck(live, { ...repair, tables: included }, tables, mode)
@@ -73,8 +81,7 @@ export async function writeChanges(live: Client, repair: StagedRepair, mode: Wri
     const mayBeTrigger = mode.triggers && names.length > 0 && (isRefusedRow || hasErrorCode(error, 'SOURCE_UNFIT'))
     if (!mayBeTrigger || !repair.hasAllEffects) throw error
     await live.query('rollback to triggers')
-    await writeAndCheck(live, { ...repair, tables: included }, tables, withoutTriggers(mode))
-    notes.push(`These triggers did not fire, because the repair includes their effects: ${names.join(', ')}`)
+    await writeWithoutTriggers('the repair includes their effects')
   }
   await live.query('release triggers')
   return { tables, warnings, notes, conflicts, revokes }

@@ -1,5 +1,5 @@
 /** Builds the statements that write the decided rows, and the steps that check what the triggers have made of them. */
-import { listPositions } from './change-set.ts'
+import { isDestructive, listPositions } from './change-set.ts'
 import { type DecisionStep, findSide, hasChanged, lookUpRows, pickTypes, type RepairedTable } from './decide-changes.ts'
 import { formatOnly, nameTempTable } from './lookups.ts'
 
@@ -44,6 +44,19 @@ export function buildWriteStatements(tables: readonly RepairedTable[]): WriteSta
   return phases.flatMap((writes) =>
     [...Map.groupBy(writes, ({ table }) => table.existing.bareOwner).values()].map(combineWrites),
   )
+}
+
+/**
+ * Returns true if the triggers must stay off, because TRUNCATE or DROP has removed rows without firing them. A counter
+ * would count those rows twice.
+ *
+ * @param hasAllEffects - If false, other changes may need their triggers, and then all triggers fire.
+ */
+export function hasBypassedTriggers(tables: readonly RepairedTable[], hasAllEffects: boolean): boolean {
+  const triggered = tables.filter(({ isIncluded, existing }) => isIncluded && existing.triggers.length > 0)
+  const emptied = triggered.filter(({ changes: { ddl } }) => ddl === 'truncated' || ddl === 'dropped')
+  const hasOnlyLosses = triggered.every((table) => emptied.includes(table) && !isDestructive(table.changes))
+  return emptied.length > 0 && (hasAllEffects || hasOnlyLosses)
 }
 
 /** The final query reads the results of the writes one after the other, which fixes their order. */
