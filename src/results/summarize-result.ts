@@ -232,7 +232,7 @@ export function describeRestore(report: RestoreReport | RecoveryReport): string 
   if ('base' in report && !hasReplayed(report)) return `restored ${report.base}${origin} to a new instance`
   if ('base' in report)
     return `recovered a new instance to ${describeMoment(report.stoppedAt)}, from ${report.base}${formatLocation(repository)}`
-  const state = undo ? `the state before transaction ${undo.xid}` : report.id
+  const state = undo ? `the state before transaction ${(undo.first ?? undo).xid}` : report.id
   return `restored ${state}${origin} ${describeDestination(report)}`
 }
 
