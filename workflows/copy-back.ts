@@ -15,14 +15,20 @@ import { toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
  * Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of
  * the source. A copy-back that only adds rows and tables waits for a confirmation only if `review` is set. One that
  * changes or removes live rows needs a confirmation, and takes a safety backup. A backup of the repaired data ends the
- * run. An instance that has nothing more to copy back is removed.
+ * run. An instance that has nothing more to copy back is removed. With `sql`, it only writes the repair as a script.
  */
 export const copyBack = defineWorkflow('copyBack', {
-  kind: 'copy back',
+  kind: ({ sql }) => (sql ? 'repair script' : 'copy back'),
   async execute(input, run) {
     const { source, instance, tables, revert } = input
     const host = await findInstanceHost(input)
     const worker = dataWorker(host, 'restore')
+    if (input.sql) {
+      const written = await run.step('writeRepairScript', () => worker.writeRepairScript(input, tables.join(', ')))
+      run.notes.push(...(written.notes ?? []))
+      run.addWarnings(written.warnings)
+      return { ...written, warnings: run.warnings }
+    }
 
     // With a fingerprint, the preview only checks the request before the safety backup.
     const preview = () => worker.previewCopyBack(input, tables.join(', '))

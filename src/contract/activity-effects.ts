@@ -162,6 +162,7 @@ export const ACTIVITY_EFFECTS = {
   discardInstance: 'changes-own-work',
   keepInstance: 'changes-own-work',
   removeUnusedInstance: 'changes-own-work',
+  writeRepairScript: 'changes-own-work',
   endMigration: 'changes-own-work',
   dumpFromWal: 'backs-up',
   inspectDestination: 'previews',

@@ -156,6 +156,10 @@ export const WORKFLOWS = {
             .min(1)
             .optional()
             .describe('put the old values of these columns back, as the restore has prepared; changes live rows'),
+          sql: z
+            .boolean()
+            .optional()
+            .describe('change nothing, and write the repair as a script for psql on the worker; counts as a download'),
           confirm,
           credentials,
           review: z
@@ -173,6 +177,13 @@ export const WORKFLOWS = {
           error: 'a revert takes one table, and neither into nor dependents',
           path: ['revert'],
         })
+        .refine(
+          ({ sql, into, dependents, confirm, credentials }) => !(sql && (into || dependents || confirm || credentials)),
+          {
+            error: 'a script only repairs existing tables, and takes none of into, dependents, confirm and credentials',
+            path: ['sql'],
+          },
+        )
     },
     example: { source: 'orders', instance: 'restore-0a1b2c3d4e5f', tables: ['public.orders'], requestedBy: 'ana' },
   },

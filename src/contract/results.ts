@@ -251,6 +251,8 @@ export interface CopyBackResult extends LostDependents {
   unknownAfter?: string
   /** The folder on the worker that lists the conflicts. */
   samplesDir?: string
+  /** The file on the worker that has the repair as SQL. It is removed with the instance. If set, nothing was copied. */
+  scriptPath?: string
   /** True if nothing was done, because live rows would change. The workflow never returns this. */
   needsConfirmation?: true
   /** The ID of the backup before live rows were changed or removed. */

@@ -58,6 +58,7 @@ const STEP_TITLES = {
   rollBackRestore: 'Remove the staged data',
   discardInstance: 'Remove the restored instance',
   copyBack: 'Copy the tables back',
+  writeRepairScript: 'Write the repair as SQL',
   dropDatabase: 'Drop the database',
   runMigration: 'Run the migration',
   checkMigration: 'Check the migration',

@@ -221,6 +221,7 @@ function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: Sa
     '',
     offered.length > 0 ? 'the live database was not changed' : nothing,
     offered.length > 0 ? `to copy back: ${formatCopyBackCommand(source, instance, offered, ...options)}` : undefined,
+    offered.length > 0 ? 'to get the repair as a script for psql instead, add --sql FILE' : undefined,
   ]
 }
 
@@ -256,6 +257,7 @@ export function formatCopyBackResult(result: CopyBackResult & { samples?: Sample
   const names = tables.map(({ name }) => name)
   return [
     ...describeCopiedObjects(result),
+    result.scriptPath && `the repair is in ${result.scriptPath} on the worker; the live database was not changed`,
     ...describeUnknownRows(result),
     ...formatWarnings(warnings),
     ...(result.samples ? [...formatSamples(result.samples), ''] : []),

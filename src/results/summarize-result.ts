@@ -58,7 +58,11 @@ const SUMMARIES: { [T in WorkflowType]: (result: WorkflowResults[T]) => ResultSu
   verifyRestore: (result) => [describeVerification(result), ...(result.failures ?? [])],
   restore: (report) => [capitalize(describeRestore(report))],
   pointInTimeRecovery: (report) => [capitalize(describeRestore(report))],
-  copyBack: (result) => [`The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`],
+  copyBack: (result) => [
+    result.scriptPath
+      ? `The repair was written as SQL to ${result.scriptPath} on the worker. The live database was not changed`
+      : `The copy-back ${formatShortList(describeCopiedObjects(result)) || 'created nothing'}`,
+  ],
   recoverSite: (result) => [describeSiteRecovery(result), ...listMemberProblems(result.members)],
   rebuildProjection: (result) => [capitalize(describeRebuild(result))],
   migrate: ({ source, schemaVersion, recoveryPoint }) => [

@@ -36,6 +36,12 @@ export function requireRoleForInput(person: Principal, type: WorkflowType, input
   if (roles || createRoles) requireRole(person, 'admin', 'choose or create the roles of a restore')
   // The counts of a preview reveal the values that a condition tests.
   if (input['where'] !== undefined) requireRole(person, 'admin', 'select rows by a condition')
+  if (input['sql']) requireRole(person, 'admin', 'download a repair as SQL')
+  if (input['sql'] && !canReadRows(person))
+    throw errors.permissionDenied('An agent cannot download a repair as SQL', {
+      object: person.name,
+      next: 'ask a person',
+    })
   if (input['repair']) requireRole(person, 'admin', 'replace the damaged objects of a repository')
   if (acceptDifferences) requireRole(person, 'admin', 'accept rows that differ from the backup')
   // The worker sends them to the application's admin API with its own credentials.

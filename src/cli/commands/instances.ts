@@ -17,6 +17,7 @@ import {
   withTemporalClient,
 } from '../context.ts'
 import { runAndPrint } from '../follow.ts'
+import { saveRepairScript } from '../save-repair-script.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
 
 /** The `--credentials` option, for commands that write to the live system. */
@@ -49,12 +50,17 @@ export function addInstanceCommands(program: CliCommand): void {
       ]),
     )
     .option('--no-triggers', 'skip triggers; a superuser also skips foreign key checks')
+    .option('--sql <file>', 'change nothing, and write the repair to this new file as a script for psql')
     .option(...CREDENTIALS_OPTION)
     .option('--yes', 'do not show a preview and ask; changing or removing live rows needs --confirm instead')
     .option(...CONFIRM_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())
-    .startsWorkflow('copyBack', undefined, toCopyBackInput)
+    .handle(async (context, { sql, ...values }) => {
+      if (sql !== undefined) return saveRepairScript(context, toCopyBackInput({ ...values, yes: false }), sql)
+      await runAndPrint(context, 'copyBack', toCopyBackInput(values), {})
+      return undefined
+    })
   instances
     .command('list [source]')
     .description('list the restored instances of all hosts, and when they expire')

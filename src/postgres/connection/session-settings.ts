@@ -151,12 +151,15 @@ const formatSetStatements = (more: Readonly<Record<string, string>> = {}): strin
     .map(([name, value]) => `set ${name} = '${value.replaceAll('\\', '')}';`)
     .join(' ')
 
+/** The statements that give a session without Holdfast's connection options the same settings. */
+export const SET_SESSION_SQL = `${formatSetStatements()} ${BEGIN_SESSION_SQL}`
+
 /**
  * Like {@link beginSession}, behind a pooler in session mode. Also applies the settings that other sessions send when
  * they connect.
  */
 export async function beginPooledSession(client: Client, timeoutMs: number): Promise<void> {
-  const first = { text: `${formatSetStatements()} ${BEGIN_SESSION_SQL}`, query_timeout: timeoutMs }
+  const first = { text: SET_SESSION_SQL, query_timeout: timeoutMs }
   await client.query(first)
 }
 

@@ -28,14 +28,14 @@ interface RunAsOwnerOptions {
  * SQL that applies an application's time zone, row security and search path, before statements run as a table's owner.
  * `pg_catalog` comes first on the search path, so that built-in names cannot be shadowed.
  */
-const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_config('search_path', concat_ws(',', 'pg_catalog',
+export const ENTER_OWNER_SQL = `reset timezone; set row_security = on; select set_config('search_path', concat_ws(',', 'pg_catalog',
   (select '"$user"' from pg_settings where name = 'search_path' and strpos(reset_val, '$user') > 0),
   (select string_agg(quote_ident(path.schema), ',' order by path.at) from ${USER_SEARCH_PATH}), 'pg_temp'), false)`
 /**
  * SQL that restores the safe search path after statements have run as the table's owner. Also closes all cursors,
  * because a WITH HOLD cursor would be evaluated at commit time.
  */
-const LEAVE_OWNER_SQL = 'set search_path = pg_catalog, pg_temp; close all'
+export const LEAVE_OWNER_SQL = 'set search_path = pg_catalog, pg_temp; close all'
 
 /**
  * Query that is true if a role without the privileges of the owner `$1` has overloaded a built-in function or operator

@@ -46,7 +46,7 @@ export interface TableRestoreDatabases {
  * - `client_connection_check_interval` makes the server release a query's locks soon after the worker dies.
  * - `jit = off` avoids compiling code for each of thousands of partitions.
  */
-const SESSION_SETTINGS_SQL = `set timezone = 'UTC'; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set xmloption = content;
+export const SESSION_SETTINGS_SQL = `set timezone = 'UTC'; set intervalstyle = postgres; set extra_float_digits = 3; set bytea_output = hex; set xmloption = content;
   set lc_monetary = 'C'; set client_encoding = 'UTF8'; set jit = off;
   select set_config(name, '2000', false) from pg_settings where name = 'client_connection_check_interval'`
 

@@ -8,14 +8,17 @@ import { saveRows } from '../tables/row-files.ts'
 import { listKeyPositions, pickFieldsSql } from './change-set.ts'
 import { CONFLICTS, type Conflict, type RepairedTable } from './decide-changes.ts'
 
-/** Counts the decided rows. `reasons` is a sentence about the conflicts without a full stop, if there are any. */
-export async function countDecisions(client: Client, { decided }: RepairedTable) {
+/** Returns a query for the numbers of {@link RowChanges}. */
+export function buildCountsSql({ decided }: RepairedTable): string {
   const count = (condition: string) => `count(*) filter (where ${condition})::int`
-  const rowChanges = await queryRow<RowChanges>(
-    client,
-    `select ${count(`action = 'insert'`)} as returned, ${count(`action = 'update'`)} as reverted,
-       ${count(`action = 'remove'`)} as removed, count(conflict)::int as conflicts from ${decided}`,
-  )
+  return `select ${count(`action = 'insert'`)} as returned, ${count(`action = 'update'`)} as reverted,
+    ${count(`action = 'remove'`)} as removed, count(conflict)::int as conflicts from ${decided}`
+}
+
+/** Counts the decided rows. `reasons` is a sentence about the conflicts without a full stop, if there are any. */
+export async function countDecisions(client: Client, table: RepairedTable) {
+  const { decided } = table
+  const rowChanges = await queryRow<RowChanges>(client, buildCountsSql(table))
   const kinds = await queryRows<{ conflict: Conflict; rows: number }>(
     client,
     `select conflict, count(*)::int as rows from ${decided} where conflict is not null group by 1 order by 2 desc, 1`,

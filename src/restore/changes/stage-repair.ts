@@ -49,22 +49,22 @@ export async function planRepair(
     if (lost) partitionChanges.push(lost)
   }
 
+  const hasAllEffects =
+    !changeSet.isPartial &&
+    listLeftOut(
+      changeSet,
+      plans.map(({ table }) => table),
+    ).every(({ isLeftOut, ddl }) => isLeftOut || ddl)
   const stage = async (): Promise<{ repair?: StagedRepair; warnings: Warning[] }> => {
     const warnings: Warning[] = []
     for (const table of tables) await stageChanges(live, table)
     for (const { plan, table, from } of rows)
       if (!revert && table.changes.counts.deleted + table.changes.counts.updated > 0)
         warnings.push(...(await advanceSequences(sessions, plan, from)))
-    const hasAllEffects =
-      !changeSet.isPartial &&
-      listLeftOut(
-        changeSet,
-        plans.map(({ table }) => table),
-      ).every(({ isLeftOut, ddl }) => isLeftOut || ddl)
     const repair = { tables, hasAllEffects, partitionChanges, dir: join(dir, generateTempName()) }
     return { repair: plans.length > 0 ? repair : undefined, warnings }
   }
-  return { rows, stage }
+  return { rows, stage, tables, hasAllEffects, partitionChanges }
 }
 
 /** Lists the changed tables that a copy-back of `tables` does not repair. */

@@ -138,7 +138,10 @@ export const notRestoredError = (name: string) =>
   })
 
 /** Resolves the table names, removes duplicates, and sorts each table after the tables that it references. */
-async function resolveTables(restored: Client, options: CopyTablesOptions): Promise<TableInfo[]> {
+export async function resolveTables(
+  restored: Client,
+  options: TableRestoreScope & Pick<CopyTablesOptions, 'tables'>,
+): Promise<TableInfo[]> {
   const found = new Map<string, TableInfo>()
   for (const name of options.tables) {
     const table = await findTable(restored, name)
@@ -210,19 +213,20 @@ async function planAndWrite(
   return writeTables(sessions, all, { ...options, isSuperuser, altersTriggers, losses, largeObjects, repair })
 }
 
-/** Chooses the strategy for one table, and checks that the session can follow it. */
-async function planTable(
+/** Chooses the strategy for one table. Unless a script will write the rows, checks that the session can do that. */
+export async function planTable(
   sessions: TableRestoreSessions,
-  options: CopyTablesOptions,
+  options: Omit<CopyTablesOptions, 'receipt' | 'beforeCommit'>,
   selection: RowSelection,
   table: TableInfo,
+  { isScript = false } = {},
 ) {
   const { changeSet, triggers } = options
   const chosen = changeSet
     ? await planChangedTable(sessions.live, table, { ...options, changeSet })
     : await planSelectedTable(sessions, options, selection, table)
   const plan = await withoutViolatedTypes(sessions, chosen)
-  await requireOwnerPrivileges(sessions.live, plan)
+  if (!isScript) await requireOwnerPrivileges(sessions.live, plan)
   if (triggers || plan.way !== 'merge' || !plan.existing.hasReplicaTriggers) return plan
   throw errors.sourceUnfit(`Cannot disable the triggers of ${table.name}: some are ENABLE ALWAYS or ENABLE REPLICA`, {
     object: table.name,
@@ -230,7 +234,8 @@ async function planTable(
   })
 }
 
-function listRemainingLosses(selection: RowSelection, tables: readonly TableInfo[]) {
+/** Says which related rows are still lost after the selected rows of `tables` have returned. */
+export function listRemainingLosses(selection: RowSelection, tables: readonly TableInfo[]) {
   const left = listOmittedRelatedTables(selection, tables)
   const messages = left.map((table) => `${describeRelatedLoss(table)}, and was not copied back`)
   return {

@@ -133,13 +133,17 @@ export async function advanceSequences(
   plan: TableRestorePlan,
   from?: string,
 ): Promise<Warning[]> {
+  const advances = await planSequenceAdvances(sessions, plan, from)
+  for (const { sql } of advances) await sessions.live.query(`begin; ${sql}; commit`)
+  return advances.flatMap(({ warnings }) => warnings)
+}
+
+/** Returns the statements and the warnings of {@link advanceSequences} for each sequence. Only reads the databases. */
+export async function planSequenceAdvances(sessions: TableRestoreSessions, plan: TableRestorePlan, from?: string) {
   if (plan.way === 'new table') return []
   const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''
-  const warnings: Warning[] = []
-  for (const { old, buildAdvanceSql } of await findRestartedSequences(sessions, plan, from)) {
-    const position = await findSequencePosition(sessions, plan.table, old)
-    await sessions.live.query(`begin; ${lock} ${buildAdvanceSql(position.value)}; commit`)
-    warnings.push(...position.warnings)
-  }
-  return warnings
+  return Array.fromAsync(await findRestartedSequences(sessions, plan, from), async ({ old, buildAdvanceSql }) => {
+    const { value, warnings } = await findSequencePosition(sessions, plan.table, old)
+    return { sql: `${lock} ${buildAdvanceSql(value)}`, warnings }
+  })
 }

@@ -19,13 +19,20 @@ export async function disableTriggers(
   tables: readonly TableInfo[],
   events: readonly TriggerEvent[],
 ): Promise<string[]> {
+  const { disable, enable } = await planTriggerSwitches(live, tables, events)
+  for (const sql of disable) await live.query(sql)
+  return enable
+}
+
+/** Returns the statements of {@link disableTriggers}. Only reads the catalog, and needs no transaction. */
+export async function planTriggerSwitches(live: Client, tables: readonly TableInfo[], events: readonly TriggerEvent[]) {
   const { rows } = await live.query<{ table: string; name: string }>(
     `select tgrelid::regclass::text as table, quote_ident(tgname) as name from pg_trigger
      where tgrelid = any($1::regclass[]) and not tgisinternal and tgenabled = 'O' and tgtype & ${toTriggerMask(events)} <> 0`,
     [tables.flatMap(({ tree }) => tree)],
   )
-  for (const { table, name } of rows) await live.query(`alter table only ${table} disable trigger ${name}`)
-  return rows.map(({ table, name }) => `alter table only ${table} enable trigger ${name}`)
+  const build = (verb: string) => rows.map(({ table, name }) => `alter table only ${table} ${verb} trigger ${name}`)
+  return { disable: build('disable'), enable: build('enable') }
 }
 
 /** The triggers that fire during a copy-back, and the command that avoids them. */
@@ -53,6 +60,11 @@ export const changedRowsError = (table: string, count: number | undefined, trigg
     { object: table, next: triggers.next },
   )
 
+/** Query for the tables in `$1` into which the open transaction has inserted more rows than their number in `$2`. */
+export const OVERFILLED_TABLES_SQL = `select name from unnest($1::text[], $2::int8[]) expected (name, count) where count < (
+  select sum(pg_stat_get_xact_tuples_inserted(part.oid))
+  from (select to_regclass(name) union select relid from pg_partition_tree(to_regclass(name))) part (oid))`
+
 /**
  * Throws SOURCE_UNFIT if a trigger has filled a table that lost rows too. The new rows could duplicate the lost rows, or
  * block their copy-back.
@@ -66,9 +78,7 @@ export async function requireNoRelatedInserts(
 ): Promise<void> {
   const [table] = await queryColumn(
     live,
-    `select name from unnest($1::text[], $2::int8[]) expected (name, count) where count < (
-       select sum(pg_stat_get_xact_tuples_inserted(part.oid))
-       from (select to_regclass(name) union select relid from pg_partition_tree(to_regclass(name))) part (oid))`,
+    OVERFILLED_TABLES_SQL,
     related.map(({ target }) => target),
     related.map(({ rows }) => rows),
   )
