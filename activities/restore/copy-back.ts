@@ -33,7 +33,7 @@ import { matchTables } from '../../src/core/points/table-history.ts'
 import { writeSamples } from '../../src/restore/tables/sample-file.ts'
 import { readReceiptXid } from '../../src/restore/tables/transaction.ts'
 import { writeRepairScript } from '../../src/restore/changes/repair-script.ts'
-import { appendToAuditLogs } from '../../src/repository/catalog/audit-replication.ts'
+import { auditRepairScript } from '../../src/restore/download/audit-repair-script.ts'
 import { getRowsDir } from './table-rows.ts'
 import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 
@@ -91,16 +91,8 @@ export function createCopyBackActivities(services: Services) {
         const { source, instance, tables, triggers, requestedBy } = input
         const scope = await openInstance(services, input, context)
         context.onProgress({ phase: 'write the script' })
-
-        // As for a recovery point, the data is handed out only after the audit log has recorded that.
-        const beforePublish = async () => {
-          const at = new Date().toISOString()
-          await appendToAuditLogs(services, services.config, {
-            ...{ workflow: 'download', subject: source, workflowId: `download/${source}/${at}`, runId: context.runId },
-            ...{ at, outcome: 'success' },
-            report: { source, id: scope.recoveryPoint, format: 'repair script', instance, tables, requestedBy },
-          })
-        }
+        const beforePublish = () =>
+          auditRepairScript(services, services.config, { source, instance, tables, requestedBy })
         const live = () => services.liveConnection(source)
         const written = await writeRepairScript({ ...scope, live, tables, triggers, beforePublish })
         return { source, instance, tables: [], ...written }

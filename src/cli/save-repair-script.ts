@@ -2,7 +2,7 @@
 import { constants } from 'node:fs'
 import { access, copyFile } from 'node:fs/promises'
 import { dirname } from 'node:path'
-import { errors, EXIT, messageOf } from '../core/errors.ts'
+import { errors, messageOf } from '../core/errors.ts'
 import { quoteShellArg } from '../core/shell.ts'
 import { toWarnings } from '../core/warnings.ts'
 import { formatWarnings, formatWorkflowResult } from '../results/format-result.ts'
@@ -11,13 +11,13 @@ import type { CommandContext } from './context.ts'
 import { runWorkflow } from './follow.ts'
 
 /**
- * Has a worker write the script, and copies it to `file`, which only its owner can read.
+ * Has a worker write the script, and copies it to `file`, which only its owner can read. If this process cannot read
+ * the worker's disk, it prints the path there, and the command ends as degraded.
  *
  * @param input - The input of the workflow `copyBack`.
- * @returns The exit code for a degraded run if the script stays on the worker.
  * @throws INPUT_INVALID if `file` exists, or its folder is not writable.
  */
-export async function saveRepairScript(context: CommandContext, input: object, file: string) {
+export async function saveRepairScript(context: CommandContext, input: object, file: string): Promise<void> {
   const refuse = (reason: string) =>
     errors.inputInvalid(`Cannot write the script to ${file}: ${reason}`, {
       object: file,
@@ -35,7 +35,8 @@ export async function saveRepairScript(context: CommandContext, input: object, f
     const message = `${file} was not written, so fetch the script from the worker before the instance expires: ${failure}`
     const degraded = { ...result, warnings: [...result.warnings, ...toWarnings('step-failed', message)] }
     context.output.result(degraded, formatWorkflowResult('copyBack', degraded))
-    return EXIT.degraded
+    context.isDegraded = true
+    return
   }
   context.output.result({ ...result, file }, [
     `wrote the repair to ${file}; the live database was not changed`,
@@ -44,5 +45,4 @@ export async function saveRepairScript(context: CommandContext, input: object, f
     'the script has restored rows in plain text, and takes no safety backup',
     `to apply it, as the owner of the tables: psql -X -f ${quoteShellArg(file)} DATABASE_URL`,
   ])
-  return undefined
 }

@@ -57,9 +57,8 @@ export function addInstanceCommands(program: CliCommand): void {
     .option(...REASON_OPTION)
     .addOption(byOption())
     .handle(async (context, { sql, ...values }) => {
-      if (sql !== undefined) return saveRepairScript(context, toCopyBackInput({ ...values, yes: false }), sql)
-      await runAndPrint(context, 'copyBack', toCopyBackInput(values), {})
-      return undefined
+      if (sql !== undefined) await saveRepairScript(context, toCopyBackInput({ ...values, yes: false }), sql)
+      else await runAndPrint(context, 'copyBack', toCopyBackInput(values), {})
     })
   instances
     .command('list [source]')

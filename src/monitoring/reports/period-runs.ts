@@ -169,7 +169,11 @@ export function summarizeVerificationHosts(runs: readonly PeriodRun[]) {
 
 /** Lists the drills, restores, failovers, copy-backs and downloads, unless another listed run started them. */
 export function listRecoveries(runs: readonly PeriodRun[]) {
-  const listed = runs.filter(({ workflow }) => [...REPORTED_WORKFLOWS, 'copyBack', 'download'].includes(workflow))
+  // A repair as SQL copies nothing back, and has its own record as a download.
+  const listed = runs.filter(
+    ({ workflow, trace }) =>
+      [...REPORTED_WORKFLOWS, 'copyBack', 'download'].includes(workflow) && trace?.kind !== 'repair script',
+  )
   // A download has a record of its start, which is listed only if the record of its end is missing.
   const ended = new Set(listed.filter(({ verdict }) => verdict !== NO_END).map(({ runId }) => runId))
   const recoveries = listed.filter(({ verdict, runId }) => verdict !== NO_END || !ended.has(runId))

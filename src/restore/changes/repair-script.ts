@@ -16,7 +16,13 @@ import {
   withSessions,
 } from '../../postgres/restore/restore-sessions.ts'
 import type { MergePlan } from '../tables/choose-strategy.ts'
-import { type CopyTablesOptions, listRemainingLosses, planTable, resolveTables } from '../tables/copy-tables.ts'
+import {
+  type CopyTablesOptions,
+  listRemainingLosses,
+  planTable,
+  resolveTables,
+  rethrowDatabaseError,
+} from '../tables/copy-tables.ts'
 import { planLargeObjects } from '../tables/find-large-objects.ts'
 import { saveRows } from '../tables/row-files.ts'
 import { createEmptySelection, getRenumbering, type RowSelection, selectRows } from '../tables/select-rows.ts'
@@ -48,7 +54,9 @@ export async function writeRepairScript(
   input: RepairScriptOptions,
 ): Promise<Pick<CopyBackResult, 'warnings' | 'notes'> & { scriptPath: string }> {
   const options = { ...input, restored: await toSuperuserConnection(input.restored) }
-  const plan = await withSessions(options, (sessions) => planScript(sessions, options))
+  const plan = await withSessions(options, (sessions) => planScript(sessions, options)).catch((error) =>
+    rethrowDatabaseError(error, options),
+  )
 
   const scriptPath = join(options.dir, `${generateTempName()}.sql`)
   const partial = `${scriptPath}.partial`

@@ -263,7 +263,11 @@ const HINTS_BY_SQLSTATE: Record<string, string> = {
 const OLD_VALUES_HINT =
   'some old values violate that constraint now. Remove the conflict, or restore again with a --where that excludes them'
 
-function rethrowDatabaseError(error: unknown, { tables, changeSet }: CopyTablesOptions): never {
+/** Converts an error of either database, so that it has a next step and quotes no value. */
+export function rethrowDatabaseError(
+  error: unknown,
+  { tables, changeSet }: Pick<CopyTablesOptions, 'tables' | 'changeSet'>,
+): never {
   // After a lost connection, the commit may have succeeded. The next attempt checks the receipt.
   if (!(error instanceof pg.DatabaseError) || /^(?:08|57P)/.test(error.code ?? '')) throw error
   const { code = '' } = error

@@ -5,7 +5,15 @@ import { capitalize, formatShortList, formatStopPosition, plural } from '../../c
 import { formatConnectCommand } from '../../core/shell.ts'
 import type { RunDescription } from '../../temporal/runs/describe.ts'
 import { bulletList, figureList, notice, panel, paragraphs, renderTextTable, renderTime } from './components.ts'
-import { checkbox, type FormContext, inputField, optionalCredentials, selectField, startForm } from './forms.ts'
+import {
+  checkbox,
+  type FormContext,
+  inputField,
+  optionalCredentials,
+  postForm,
+  selectField,
+  startForm,
+} from './forms.ts'
 import { renderConnectCommand, renderDestinationNote, renderInstanceActions, WAITING_NOTE } from './instances.ts'
 import {
   describeUnknownRows,
@@ -28,7 +36,7 @@ type InstanceReport = RestoreReport | RecoveryReport
  * other runs.
  */
 export function renderRestoreResult(
-  { type, input = {}, result, samples }: RunDescription,
+  { workflowId, type, input = {}, result, samples }: RunDescription,
   context: FormContext,
 ): string {
   if (result === undefined) return ''
@@ -36,6 +44,7 @@ export function renderRestoreResult(
     return [
       ...(samples ?? []).map(renderRows),
       renderSamples(result as CopyBackResult, samples, context),
+      (result as CopyBackResult).scriptPath ? renderScriptDownload(workflowId, context) : '',
       renderCopyBackResult(result as CopyBackResult, input, context),
     ].join('')
   const report = result as InstanceReport
@@ -168,6 +177,8 @@ function renderCopyBackOffer(report: InstanceReport, input: RunInput, context: F
     const title = html`<b>Recreate ${plural(report.dependents.length, 'dependent object')}</b> <span class="quiet">with their owners and privileges</span>`
     choices.push(renderOffer('dependents', 'with', title, renderDependents(report)))
   }
+  if (canReadRows(context.person) && !report.dependents)
+    choices.push(checkbox('sql', 'Change nothing, and write the repair as a script for psql', 'true'))
   const hidden = buildCopyBackInput(report, input)
   const login = optionalCredentials(report.source)
   const form = startForm(
@@ -211,6 +222,14 @@ const renderOffer = (name: string, value: string, title: string, details: string
 
 const renderDependents = ({ dependents = [], dependentsSql }: LostDependents): string =>
   html`!${bulletList(dependents)}<details><summary>Show their SQL</summary><pre>${dependentsSql}</pre></details>`
+
+const renderScriptDownload = (workflowId: string, { person }: FormContext): string =>
+  panel('The repair as SQL', [
+    html`<p>The script has restored rows in plain text, and takes no safety backup. Run it as the owner of the tables, with <code>psql -X -f</code>.</p>`,
+    canReadRows(person)
+      ? postForm(`/runs/${encodeURIComponent(workflowId)}/script`, 'Download the script', {}, '', 'primary')
+      : html`<p class="quiet">Only an admin can download it.</p>`,
+  ])
 
 function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: FormContext): string {
   const { source, instance, relatedTables, dependents } = result

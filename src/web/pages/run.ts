@@ -37,10 +37,13 @@ import { renderProgress, renderSteps } from './run-steps.ts'
 import { listTablesToCopyBack } from '../../contract/table-preview.ts'
 import { showRunTo } from '../run-rows.ts'
 import { runName } from '../../results/run-name.ts'
+import { addRepairScriptRoute } from '../download-repair-script.ts'
 import { READS } from '../effects.ts'
 
 /** Registers the route of a run's page. */
-export function addRunPage(server: FastifyInstance, { state, config, client }: WebContext): void {
+export function addRunPage(server: FastifyInstance, context: WebContext): void {
+  const { state, config, client } = context
+  addRepairScriptRoute(server, context)
   server.get<{ Params: { run: string } }>('/runs/:run', READS, async ({ params, person }, reply) => {
     const run = await showRunTo(person, await describeRunNow(await client(), params.run))
     // Invalidate the cached overview, so that the next page reflects the result of this run.
@@ -130,6 +133,8 @@ function describeState({ status, result, view, failure }: RunDescription): {
     return { phrase: status === 'TIMED_OUT' ? 'timed out' : 'has failed', status: OUTCOME_BADGES.failed }
   if ((result as { outcome?: string } | undefined)?.outcome === 'degraded')
     return { phrase: 'finished, but is incomplete', status: OUTCOME_BADGES.degraded }
+  if ((result as { scriptPath?: string } | undefined)?.scriptPath)
+    return { phrase: 'was written as SQL', status: ['warn', 'Live database unchanged'] }
   if (listTablesToCopyBack((result as Partial<RestoreReport> | undefined)?.tables).length > 0)
     return { phrase: 'is ready to be copied back', status: ['warn', 'Live database unchanged'] }
   return { phrase: 'has succeeded', status: OUTCOME_BADGES.success }
