@@ -204,6 +204,8 @@ function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: Sa
   const { source, instance, tables = [], dependents, revert, undo, samples = [] } = report
   const offered = listTablesToCopyBack(tables)
   const options = dependents ? ['--with-dependents'] : formatRevertOptions(revert)
+  const hasRowsToRepair =
+    !dependents && tables.some(({ name, counts, rowChanges }) => offered.includes(name) && (counts ?? rowChanges))
   const triggers = listPreviewTriggers(tables).join(', ')
   const nothing =
     revert || undo
@@ -221,7 +223,7 @@ function formatPreview(report: (RestoreReport | RecoveryReport) & { samples?: Sa
     '',
     offered.length > 0 ? 'the live database was not changed' : nothing,
     offered.length > 0 ? `to copy back: ${formatCopyBackCommand(source, instance, offered, ...options)}` : undefined,
-    offered.length > 0 ? 'to get the repair as a script for psql instead, add --sql FILE' : undefined,
+    hasRowsToRepair ? 'to get the repair as a script for psql instead, add --sql FILE' : undefined,
   ]
 }
 
