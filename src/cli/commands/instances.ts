@@ -52,7 +52,7 @@ export function addInstanceCommands(program: CliCommand): void {
     .option('--no-triggers', 'skip triggers; a superuser also skips foreign key checks')
     .option('--sql <file>', 'change nothing, and write the repair to this new file as a script for psql')
     .option(...CREDENTIALS_OPTION)
-    .option('--yes', 'do not show a preview and ask; changing or removing live rows needs --confirm instead')
+    .option('--yes', 'do not show a preview and ask, unless live rows change; see --confirm')
     .option(...CONFIRM_OPTION)
     .option(...REASON_OPTION)
     .addOption(byOption())

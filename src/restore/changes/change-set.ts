@@ -28,6 +28,8 @@ export interface ChangeSet {
 export interface TableChanges extends Pick<CapturedTable, 'name' | 'columns' | 'key' | 'ddl'> {
   /** The file with {@link CHANGE_COLUMNS}. */
   path: string
+  /** For missing rows: a FROM clause with the alias `t` that selects them in the restored session which found them. */
+  from?: string
   /** The numbers of selected rows. */
   counts: { deleted: number; updated: number; inserted: number }
   /** The columns that differ in the updated rows. */

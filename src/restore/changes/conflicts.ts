@@ -19,11 +19,13 @@ export function buildCountsSql({ decided }: RepairedTable): string {
 export async function countDecisions(client: Client, table: RepairedTable) {
   const { decided } = table
   const rowChanges = await queryRow<RowChanges>(client, buildCountsSql(table))
-  const kinds = await queryRows<{ conflict: Conflict; rows: number }>(
+  const kinds = await queryRows<{ conflict: Conflict; cause: string | null; rows: number }>(
     client,
-    `select conflict, count(*)::int as rows from ${decided} where conflict is not null group by 1 order by 2 desc, 1`,
+    `select conflict, cause, count(*)::int as rows from ${decided} where conflict is not null group by 1, 2 order by 3 desc, 1, 2`,
   )
-  const reasons = kinds.map(({ conflict, rows }) => `${plural(rows, 'row')}: ${CONFLICTS[conflict]}`).join('; ')
+  const reasons = kinds
+    .map(({ conflict, cause, rows }) => `${plural(rows, 'row')}: ${CONFLICTS[conflict]}${cause ? ` in ${cause}` : ''}`)
+    .join('; ')
   return { rowChanges, reasons: reasons || undefined }
 }
 

@@ -4,6 +4,7 @@
  */
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import type { Client } from '../../postgres/restore/session-queries.ts'
+import { quoteLiteral } from '../../postgres/sql/quote.ts'
 import type { TableInfo } from '../tables/table-info.ts'
 import { digestFieldsSql, listKeyPositions, listPositions, pickFieldsSql, type TableChanges } from './change-set.ts'
 import { type ColumnType, type LinkedKey, type LiveConstraints, readLiveConstraints } from './live-constraints.ts'
@@ -17,7 +18,7 @@ export const CONFLICTS = {
   key: 'another row has its key',
   unique: 'another row has its unique value',
   parent: 'its parent is missing or is another row',
-  referenced: 'other rows refer to it',
+  referenced: 'it is referred to by other rows',
 }
 export type Conflict = keyof typeof CONFLICTS
 
@@ -31,8 +32,8 @@ export interface RepairedTable extends LiveConstraints {
   staged: string
   /**
    * The temporary table that the steps create. It has the columns of `staged`, the live row (`relation`, `address`,
-   * `current`), the row to write (`target`), `is_done`, the `action` (insert, update, remove or null) and the `conflict`.
-   * An update has a conflict too if only some of its values go back.
+   * `current`), the row to write (`target`), `is_done`, the `action` (insert, update, remove or null) and the `conflict`,
+   * with the index or table that is its `cause`. An update has a conflict too if only some of its values go back.
    */
   decided: string
 }
@@ -152,7 +153,7 @@ function classifyRows(table: RepairedTable): DecisionStep[] {
         case when after is null then old_fields else current end as current, old_relation, old_address, (${isDone}) as is_done,
         case when not (${isActive}) or ${isDone} then null when after is null then 'insert'
           when before is null then case when conflict is null then 'remove' end when target <> current then 'update' end as action,
-        case when ${isActive} then coalesce(conflict, case when is_disputed then 'disputed' end) end as conflict
+        case when ${isActive} then coalesce(conflict, case when is_disputed then 'disputed' end) end as conflict, null::text as cause
       from (${compared}) c`,
     `analyze ${decided}`,
     // A deleted row cannot return while another row has its key, unless the repair may take that key away.
@@ -186,8 +187,8 @@ function describeValues(table: RepairedTable, names: readonly string[]) {
   }
 }
 
-const leaveOut = ({ decided }: RepairedTable, conflict: Conflict, condition: string): string =>
-  `update ${decided} s set action = null, conflict = '${conflict}' where ${condition}`
+const leaveOut = ({ decided }: RepairedTable, conflict: Conflict, cause: string, condition: string): string =>
+  `update ${decided} s set action = null, conflict = '${conflict}', cause = ${quoteLiteral(cause)} where ${condition}`
 
 /** Returns a query for the found rows `f` that keep their values. `releases` is a condition on the alias `o`. */
 const selectRemaining = ({ into }: Lookup, side: RepairedTable | undefined, releases: string): string =>
@@ -212,6 +213,7 @@ function guardUniqueValues(table: RepairedTable): Guard[] {
       leaveOut(
         table,
         'unique',
+        index.name,
         `${wanted} and s.action = '${action}' and exists (${selectRemaining(lookup, table, isFreed)}
           and f.id = ${digest('s.target')} and (f.relation, f.address) is distinct from (s.relation, s.address))`,
       )
@@ -220,7 +222,7 @@ function guardUniqueValues(table: RepairedTable): Guard[] {
     return [
       { lookup, statement: isTaken('insert', releases('o')) },
       { statement: isTaken('update', index.isDeferrable ? releases('o') : `o.action = 'remove'`) },
-      { statement: index.isPlain ? leaveOut(table, 'unique', `s.id in (${duplicates})`) : undefined },
+      { statement: index.isPlain ? leaveOut(table, 'unique', index.name, `s.id in (${duplicates})`) : undefined },
     ]
   })
 }
@@ -237,7 +239,8 @@ function guardParent(table: RepairedTable, key: LinkedKey, side: RepairedTable |
   const id = own.digest('s.target')
   const parent = side && describeValues(side, key.referencedColumns)
   const stays = `exists (${selectRemaining(lookup, parent?.isKnown ? side : undefined, parent?.releases('o') ?? '')} and f.id = ${id})`
-  if (!side || !parent?.isKnown) return [{ lookup, statement: leaveOut(table, 'parent', `${wanted} and not ${stays}`) }]
+  if (!side || !parent?.isKnown)
+    return [{ lookup, statement: leaveOut(table, 'parent', key.parent, `${wanted} and not ${stays}`) }]
 
   const returns = `exists (select from ${side.decided} o where ${parent.writes('o')} and ${parent.digest('o.target')} = ${id})`
   const isOtherRow = `exists (select from ${side.decided} o where o.before is not null and not o.is_done and o.action is null
@@ -251,7 +254,7 @@ function guardParent(table: RepairedTable, key: LinkedKey, side: RepairedTable |
     and exists (select from ${side.decided} o where not o.is_selected and o.after is null and ${parent.digest('o.before')} = ${id})`
   return [
     { lookup, statement: table.changes.isReferring ? deselect : undefined },
-    { statement: leaveOut(table, 'parent', `s.id in (${rejected.join(' union all ')})`) },
+    { statement: leaveOut(table, 'parent', key.parent, `s.id in (${rejected.join(' union all ')})`) },
   ]
 }
 
@@ -259,7 +262,7 @@ function guardParent(table: RepairedTable, key: LinkedKey, side: RepairedTable |
 function guardChildren(table: RepairedTable, key: LinkedKey, side: RepairedTable | undefined): Guard | undefined {
   const own = describeValues(table, key.referencedColumns)
   if (table.changes.counts.inserted === 0 && !hasChanged(table, key.referencedColumns)) return undefined
-  if (!own.isKnown) return { statement: leaveOut(table, 'referenced', `s.action = 'remove'`) }
+  if (!own.isKnown) return { statement: leaveOut(table, 'referenced', key.child, `s.action = 'remove'`) }
 
   const match = matchForeignKey(key, 'child', pickTypes(table, key.referencedColumns))
   const wanted = `${own.releases('s')} and ${own.hasNoNulls('s.current')}`
@@ -270,5 +273,5 @@ function guardChildren(table: RepairedTable, key: LinkedKey, side: RepairedTable
   )
   const remaining = selectRemaining(lookup, side, side ? describeValues(side, key.columns).releases('o') : '')
   const condition = `${wanted} and exists (${remaining} and f.id = ${own.digest('s.current')})`
-  return { lookup, statement: leaveOut(table, 'referenced', condition) }
+  return { lookup, statement: leaveOut(table, 'referenced', key.child, condition) }
 }

@@ -16,7 +16,7 @@ import type { WrittenValues } from '../tables/find-large-objects.ts'
 import { planRevert, type RevertedColumns } from '../tables/revert.ts'
 import { findTable, pickColumns, type TableInfo, type TriggerEvent } from '../tables/table-info.ts'
 import { type ChangeSet, findChanges, type TableChanges } from './change-set.ts'
-import { describeRepairedTable, findSide, pickTypes, type RepairedTable } from './decide-changes.ts'
+import { describeRepairedTable, findSide, type RepairedTable } from './decide-changes.ts'
 
 /** The change set of an instance. `revert` is set if it comes from dumps. */
 export interface RepairScope extends NewTableNaming {
@@ -85,22 +85,30 @@ export async function describeRepairedTables(live: Client, changeSet: ChangeSet,
 }
 
 /**
- * Returns a FROM clause with the alias `t` for an array of each row of `from`. Columns have their type if it is built
+ * Returns a FROM clause with the alias `t` for an array of each row of `from`. Columns have their old type if it is built
  * in, and are text otherwise.
  */
-export function selectOldValues(table: RepairedTable, row: string, from: string): string {
-  const values = table.changes.columns.map((name, index) => {
-    const [{ type = 'text' } = {}] = pickTypes(table, [name])
+export function selectOldValues(changes: TableChanges, old: TableInfo, row: string, from: string): string {
+  const values = changes.columns.map((name, index) => {
+    const [column] = pickColumns(old, [name])
+    const type = column?.domain?.baseType ?? column?.type ?? 'text'
     return `(${row}[${index + 1}] collate "default")::${type.includes('.') ? 'text' : type} as ${name}`
   })
   return `(select ${['0::oid as tableoid', ...values].join(', ')} from ${from}) t`
 }
 
 /** Lists the old values that a repair may write. The table must be staged in the restored session. */
-export function listWrittenValues(table: RepairedTable, { name }: TableInfo): WrittenValues[] {
+export function listWrittenValues(table: RepairedTable, old: TableInfo): WrittenValues[] {
   const { staged, changes } = table
+  const { name } = old
+  if (changes.from) return [{ table: name, from: changes.from }]
   const select = (condition: string) =>
-    selectOldValues(table, 's.before', `${staged} s where s.is_selected and s.before is not null and ${condition}`)
+    selectOldValues(
+      changes,
+      old,
+      's.before',
+      `${staged} s where s.is_selected and s.before is not null and ${condition}`,
+    )
   return changes.columns.flatMap((column, index) => {
     if (changes.counts.deleted === 0 && !changes.changed.includes(column)) return []
     const from = select(`s.before[${index + 1}] is distinct from s.after[${index + 1}]`)
@@ -109,7 +117,7 @@ export function listWrittenValues(table: RepairedTable, { name }: TableInfo): Wr
 }
 
 /** Finds the partitions that old rows came from, and that the live table no longer has. */
-export const findLostPartitions = (sessions: TableRestoreSessions, { changes }: RepairedTable, plan: MergePlan) =>
-  changes.loaded && changes.counts.deleted > 0
-    ? findPartitionChanges(sessions, plan, `${plan.table.name} t`)
-    : undefined
+export function findLostPartitions(sessions: TableRestoreSessions, { changes }: RepairedTable, plan: MergePlan) {
+  const from = changes.from ?? (changes.loaded && `${plan.table.name} t`)
+  return from && changes.counts.deleted > 0 ? findPartitionChanges(sessions, plan, from) : undefined
+}

@@ -61,15 +61,25 @@ export async function previewChangeSet(
     if (rowChanges.returned + rowChanges.reverted + rowChanges.removed === 0)
       return { plan, rowChanges, changes, samples: conflicts, written: [], isUnchanged: true as const }
 
-    // Only a constraint that is newer than the mistake can refuse an old row.
-    const targets = selectOldValues(table, 's.target', `${table.decided} s where s.action in ('insert', 'update')`)
+    // Only a constraint that is newer than the old rows can refuse an old row.
+    const written = `${table.decided} s where s.action in ('insert', 'update')`
+    const targets = table.changes.from ?? selectOldValues(table.changes, plan.table, 's.target', written)
     const violations = await findViolations(sessions, plan, targets, { isRevert: scope.revert !== undefined })
     const refusal = describeRefusal(violations)
     const indexes = table.indexes.flatMap(({ name }) =>
       unchecked.includes(name) ? { name: `the index ${name}`, rows: undefined } : [],
     )
-    if (refusal) changes.push(`Copying it back would be refused: ${refusal.reason}. ${refusal.next}`)
-    else changes.push(...describeUnchecked([...violations, ...indexes]))
+    if (refusal) {
+      const nothing = { ...rowChanges, returned: 0, reverted: 0, removed: 0 }
+      return {
+        plan,
+        rowChanges: nothing,
+        changes: [`Copying it back would be refused: ${refusal.reason}. ${refusal.next}`],
+        samples: [],
+        written: [],
+      }
+    }
+    changes.push(...describeUnchecked([...violations, ...indexes]))
     const partitions = await findLostPartitions(sessions, table, plan)
     if (partitions)
       changes.push(

@@ -6,36 +6,21 @@ import { pipeline } from 'node:stream/promises'
 import type { CopyBackResult } from '../../contract/results.ts'
 import { errors } from '../../core/errors.ts'
 import { formatShortList, plural } from '../../core/format.ts'
-import { toWarnings } from '../../core/warnings.ts'
 import {
-  countRows,
   generateTempName,
   type TableRestoreSessions,
   toSuperuserConnection,
-  withoutUserCode,
   withSessions,
 } from '../../postgres/restore/restore-sessions.ts'
 import type { MergePlan } from '../tables/choose-strategy.ts'
-import {
-  type CopyTablesOptions,
-  listRemainingLosses,
-  planTable,
-  resolveTables,
-  rethrowDatabaseError,
-} from '../tables/copy-tables.ts'
+import { type CopyTablesOptions, planTable, resolveTables, rethrowDatabaseError } from '../tables/copy-tables.ts'
 import { planLargeObjects } from '../tables/find-large-objects.ts'
-import { saveRows } from '../tables/row-files.ts'
-import { createEmptySelection, getRenumbering, type RowSelection, selectRows } from '../tables/select-rows.ts'
-import { planSequenceAdvances } from '../tables/sequences.ts'
-import { selectRowsToCopy } from '../tables/stage-rows.ts'
-import { pickColumns } from '../tables/table-info.ts'
+import { createEmptySelection, selectRows } from '../tables/select-rows.ts'
 import { planTriggerSwitches } from '../tables/triggers.ts'
 import { findUnlinkedObjects } from '../tables/unlinked-large-objects.ts'
-import { buildFieldsSql } from './captured-changes.ts'
-import type { ChangeSet } from './change-set.ts'
 import { buildScriptGuards } from './script-guards.ts'
 import { type ScriptPlan, streamScript } from './script-text.ts'
-import { describeRemainder, planRepair } from './stage-repair.ts'
+import { planRepair } from './stage-repair.ts'
 
 /** The request of a copy-back. `live` may be a login that can only read. */
 export interface RepairScriptOptions extends Omit<CopyTablesOptions, 'receipt' | 'beforeCommit'> {
@@ -97,62 +82,22 @@ async function planScript(sessions: TableRestoreSessions, options: RepairScriptO
     )
 
   // The checks of the old values are those of a copy-back.
-  const scope = options.changeSet
-    ? { changeSet: options.changeSet, plans }
-    : await convertMissingRows(sessions, options, selection, plans)
-  const repair = await planRepair(sessions, { ...options, changeSet: scope.changeSet }, scope.plans)
+  const { repair, rows, remainder, sequences } = await planRepair(sessions, { ...options, selection, tables }, plans)
   for (const { table, description } of repair.partitionChanges) throw refuse(table, description)
-  const written = repair.rows.flatMap((rows) => rows.written)
+  for (const { name } of repair.tables
+    .map(({ changes }) => changes)
+    .filter(({ from, key }) => from && key.length === 0))
+    throw refuse(name, 'it has no stored unique key, by which a script could tell that a row is missing')
+  const written = rows.flatMap((some) => some.written)
   const objects = await planLargeObjects(sessions, written, await findUnlinkedObjects(sessions, options, plans))
   if (objects.missing.length > 0)
     throw refuse(object, `${plural(objects.missing.length, 'large object')} must return, and a script creates none`)
 
-  const sequences = []
-  for (const { plan, table, from } of repair.rows)
-    if (!options.revert && table.changes.counts.deleted + table.changes.counts.updated > 0)
-      sequences.push(...(await planSequenceAdvances(sessions, plan, from)))
-
-  const warnings = [...objects.warnings, ...sequences.flatMap((sequence) => sequence.warnings)]
-  const remainder = describeRemainder(scope.changeSet, tables, warnings)
   const existing = plans.map((plan) => plan.existing)
   return {
-    ...{ owner, tables: repair.tables, hasAllEffects: repair.hasAllEffects, triggers: options.triggers },
+    ...{ ...repair, owner, sequences, triggers: options.triggers, notes: remainder.notes },
     guards: await buildScriptGuards(live, owner, existing),
-    sequences: sequences.map(({ sql }) => sql),
     triggerSwitches: await planTriggerSwitches(live, existing, ['insert', 'update', 'delete']),
-    ...remainder,
+    warnings: [...objects.warnings, ...remainder.warnings],
   }
-}
-
-/** Describes the selected rows that the live tables lack as a change set of deleted rows. */
-async function convertMissingRows(
-  sessions: TableRestoreSessions,
-  options: RepairScriptOptions,
-  selection: RowSelection,
-  plans: readonly MergePlan[],
-): Promise<{ changeSet: ChangeSet; plans: MergePlan[] }> {
-  const { restored } = sessions
-  const tables = plans.map(({ table }) => table)
-  const changeSet: ChangeSet = {
-    tables: [],
-    warnings: listRemainingLosses(selection, tables).warnings,
-    isPartial: true,
-  }
-  const narrowed: MergePlan[] = []
-  for (const plan of plans)
-    for (const { from, to, partitionChanges } of await selectRowsToCopy(sessions, options, selection, plan)) {
-      const { table, key } = plan
-      const columns = to.columns.map(({ name }) => name)
-      if (partitionChanges) throw refuse(table.name, partitionChanges.description)
-      if (key.length === 0 || !key.every((name) => columns.includes(name)))
-        throw refuse(table.name, 'it has no stored unique key, by which a script could tell that a row is missing')
-
-      const rows = `(select row_number() over (), ${buildFieldsSql(columns)}, null, 1, 1, false, false, true from ${from})`
-      const path = await withoutUserCode(restored, () => saveRows(restored, rows, options.dir))
-      const counts = { deleted: await countRows(restored, from), updated: 0, inserted: 0 }
-      changeSet.tables.push({ name: table.name, columns, key, path, counts, changed: [] })
-      changeSet.warnings.push(...toWarnings('not-restored', getRenumbering(selection, table).excluded))
-      narrowed.push({ ...plan, table: { ...table, columns: pickColumns(table, columns) } })
-    }
-  return { changeSet, plans: narrowed }
 }

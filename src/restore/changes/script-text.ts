@@ -15,10 +15,10 @@ import { FOUND_COLUMNS, type Lookup, nameTempTable, PROBE_COLUMNS } from './look
 import { buildLockingLookupSql, LOOKUP_SETTINGS } from './run-decisions.ts'
 import { buildBlock, buildExecute, buildIfRows, buildRefusal, buildTextArray, formatComment } from './script-syntax.ts'
 import type { StagedRepair } from './write-changes.ts'
-import { buildCheckSteps, buildWriteStatements } from './write-statements.ts'
+import { buildCheckSteps, buildWriteStatements, hasBypassedTriggers } from './write-statements.ts'
 
 /** Everything that a script needs from the two databases. */
-export interface ScriptPlan extends Pick<StagedRepair, 'tables' | 'hasAllEffects'> {
+export interface ScriptPlan extends Pick<StagedRepair, 'tables' | 'hasAllEffects' | 'lostTables'> {
   /** The unquoted name of the role that owns all repaired tables. */
   owner: string
   /** If false, the triggers of the tables do not fire. */
@@ -171,8 +171,9 @@ const listTriggers = (plan: ScriptPlan): string[] =>
 /** The changes include what the triggers did during the mistake. If firing them would do that twice, they stay off. */
 function buildWriteWithFallback(plan: ScriptPlan): string[] {
   const names = listTriggers(plan)
-  const attempt = buildWriteAndCheck(plan, plan.triggers)
-  if (!plan.triggers || names.length === 0 || !plan.hasAllEffects) return attempt
+  const triggers = plan.triggers && !hasBypassedTriggers(plan.tables, plan.hasAllEffects)
+  const attempt = buildWriteAndCheck(plan, triggers)
+  if (!triggers || names.length === 0 || !plan.hasAllEffects) return attempt
   const note = `These triggers did not fire, because the repair includes their effects: ${names.join(', ')}`
   return [
     ...attempt,
@@ -198,12 +199,18 @@ function buildWriteAndCheck(plan: ScriptPlan, triggers: boolean): string[] {
 
   // An update that moves a row to another partition counts as an insert.
   if (triggers && hasTriggers) {
-    const names = buildTextArray(tables.map(({ existing }) => existing.name))
+    const names = buildTextArray([...tables.map(({ existing }) => existing.name), ...plan.lostTables])
     const counts = tables.map(
       (table) => `(select c.returned + c.reverted + c.removed from (${buildCountsSql(table)}) c where c.returned > 0)`,
     )
     const refusal = refuseTriggers(plan, 'a table that has lost rows would get other rows too')
-    lines.push(...buildIfRows(OVERFILLED_TABLES_SQL, [refusal], `using ${names}, array[${counts.join(', ')}]`))
+    lines.push(
+      ...buildIfRows(
+        OVERFILLED_TABLES_SQL,
+        [refusal],
+        `using ${names}, array[${[...counts, ...plan.lostTables.map(() => 0)].join(', ')}]`,
+      ),
+    )
   }
 
   // Only a trigger, or the action of a foreign key, can change a row after it was written.

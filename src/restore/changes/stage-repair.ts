@@ -2,69 +2,104 @@
 import { join } from 'node:path'
 import { formatShortList } from '../../core/format.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
-import type { Warning } from '../../core/warnings.ts'
+import { toWarnings } from '../../core/warnings.ts'
 import { generateTempName, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import type { PartitionChanges } from '../tables/changed-partitions.ts'
 import type { MergePlan } from '../tables/choose-strategy.ts'
-import { advanceSequences } from '../tables/sequences.ts'
+import { describeRelatedLoss } from '../tables/related-tables.ts'
+import {
+  getRenumbering,
+  listOmittedRelatedTables,
+  type RowSelection,
+  type TableRestoreScope,
+} from '../tables/select-rows.ts'
+import { planSequenceAdvances } from '../tables/sequences.ts'
 import type { RowsToCopy } from '../tables/stage-rows.ts'
-import type { TableInfo } from '../tables/table-info.ts'
+import { pickColumns, type TableInfo } from '../tables/table-info.ts'
 import { requireFittingTypes } from '../tables/violations.ts'
 import { type ChangeSet, includesTree } from './change-set.ts'
 import type { RepairedTable } from './decide-changes.ts'
-import {
-  describeRepairedTables,
-  findLostPartitions,
-  listWrittenValues,
-  type RepairScope,
-  selectOldValues,
-} from './plan-repair.ts'
+import { saveMissingRows } from './missing-rows.ts'
+import { describeRepairedTables, findLostPartitions, listWrittenValues, selectOldValues } from './plan-repair.ts'
 import { stageChanges } from './run-decisions.ts'
 import type { StagedRepair } from './write-changes.ts'
+
+/** The instance of a repair. Without `changeSet`, the repair inserts the missing rows of `selection`. */
+type RepairRequest = TableRestoreScope & { revert?: object; selection: RowSelection; tables: readonly TableInfo[] }
 
 /**
  * Checks the old values against the live tables, which it only reads.
  *
- * @returns The old rows, for the checks of disk space and large objects. `stage` loads the changes into temporary tables
- *   of the live database, and advances the sequences that were restarted.
- * @throws SOURCE_UNFIT if a live type refuses an old value.
+ * @param plans - The plans of those of `request.tables` whose live tables take the rows.
+ * @returns The repair, whose tables are not staged yet. `rows` has its old rows, for the checks of disk space and large
+ *   objects, `sequences` the statements that advance restarted sequences, and `remainder` what the repair leaves undone.
+ * @throws SOURCE_UNFIT if a live type refuses an old value, or if the live table has reused the keys of missing rows.
  */
-export async function planRepair(
-  sessions: TableRestoreSessions,
-  { changeSet, revert, dir }: RepairScope & { dir: string },
-  plans: readonly MergePlan[],
-) {
+export async function planRepair(sessions: TableRestoreSessions, request: RepairRequest, plans: readonly MergePlan[]) {
   const { restored, live } = sessions
+  const { revert, selection, dir } = request
+  const changeSet = request.changeSet ?? (await describeMissingRows(sessions, request, plans))
   const tables = await describeRepairedTables(live, changeSet, plans)
-  const rows: (RowsToCopy & { plan: MergePlan; table: RepairedTable })[] = []
+  const rows: RowsToCopy[] = []
   const partitionChanges: PartitionChanges[] = []
+  const sequences: Awaited<ReturnType<typeof planSequenceAdvances>> = []
+
   await restored.query('begin')
   for (const plan of plans) {
     const table = tables.find(({ existing }) => existing === plan.existing) as RepairedTable
-    await stageChanges(restored, table)
-    const from = selectOldValues(table, 's.before', `${table.staged} s where s.is_selected and s.before is not null`)
+    const { changes, staged } = table
+    if (!changes.from) await stageChanges(restored, table)
+    const selected = `${staged} s where s.is_selected and s.before is not null`
+    const from = changes.from ?? selectOldValues(changes, plan.table, 's.before', selected)
     await requireFittingTypes(sessions, plan, from)
-    rows.push({ from, to: plan.table, written: listWrittenValues(table, plan.table), plan, table })
+    const to = { ...plan.table, columns: pickColumns(plan.table, changes.columns) }
+    rows.push({ from, to, written: listWrittenValues(table, plan.table) })
+
     const lost = await findLostPartitions(sessions, table, plan)
     if (lost) partitionChanges.push(lost)
+    if (changes.from || (!revert && changes.counts.deleted + changes.counts.updated > 0))
+      sequences.push(...(await planSequenceAdvances(sessions, plan, changes.from ? undefined : from)))
   }
 
-  const hasAllEffects =
-    !changeSet.isPartial &&
-    listLeftOut(
-      changeSet,
-      plans.map(({ table }) => table),
-    ).every(({ isLeftOut, ddl }) => isLeftOut || ddl)
-  const stage = async (): Promise<{ repair?: StagedRepair; warnings: Warning[] }> => {
-    const warnings: Warning[] = []
-    for (const table of tables) await stageChanges(live, table)
-    for (const { plan, table, from } of rows)
-      if (!revert && table.changes.counts.deleted + table.changes.counts.updated > 0)
-        warnings.push(...(await advanceSequences(sessions, plan, from)))
-    const repair = { tables, hasAllEffects, partitionChanges, dir: join(dir, generateTempName()) }
-    return { repair: plans.length > 0 ? repair : undefined, warnings }
+  // The rows of related tables are lost only together with rows that return.
+  const hasRows = plans.length < request.tables.length || tables.some(({ changes }) => changes.counts.deleted > 0)
+  const related = hasRows ? listOmittedRelatedTables(selection, request.tables) : []
+  const leftOut = request.changeSet ? listLeftOut(changeSet, request.tables) : []
+  const remainder = {
+    warnings: [
+      ...toWarnings(
+        'not-restored',
+        ...related.map((table) => `${describeRelatedLoss(table)}, and was not copied back`),
+      ),
+      ...(hasRows ? selection.warnings : []),
+      ...changeSet.warnings,
+      ...sequences.flatMap(({ warnings }) => warnings),
+    ],
+    relatedTables: related.length > 0 ? related.map(({ name }) => name) : undefined,
+    notes:
+      leftOut.length > 0
+        ? [`Left out, and still as the mistake left them: ${formatShortList(leftOut.map(({ name }) => name))}`]
+        : undefined,
   }
-  return { rows, stage, tables, hasAllEffects, partitionChanges }
+  const repair: StagedRepair = {
+    ...{ tables, partitionChanges, lostTables: remainder.relatedTables ?? [], dir: join(dir, generateTempName()) },
+    hasAllEffects: !changeSet.isPartial && leftOut.every(({ isLeftOut }) => isLeftOut),
+  }
+  return { repair, rows, remainder, sequences: sequences.map(({ sql }) => sql) }
+}
+
+async function describeMissingRows(
+  sessions: TableRestoreSessions,
+  request: RepairRequest,
+  plans: readonly MergePlan[],
+) {
+  const { selection } = request
+  const tables = await Array.fromAsync(
+    plans,
+    async (plan) => (await saveMissingRows(sessions, request, selection, plan)).changes,
+  )
+  const renumbered = plans.map(({ table }) => getRenumbering(selection, table).excluded)
+  return { tables, warnings: toWarnings('not-restored', ...renumbered), isPartial: true }
 }
 
 /** Lists the changed tables that a copy-back of `tables` does not repair. */
@@ -73,14 +108,4 @@ function listLeftOut(changeSet: ChangeSet, tables: readonly TableInfo[]) {
     .flatMap((table) => (includesTree(changeSet, table) ? table.tree : table.name))
     .map(unquoteKeywords)
   return changeSet.tables.filter(({ name, isUntouched }) => !isUntouched && !copied.includes(unquoteKeywords(name)))
-}
-
-/** Says what remains of a mistake after a copy-back of `tables`. The tables that the user left out give no warning. */
-export function describeRemainder(changeSet: ChangeSet, tables: readonly TableInfo[], warnings: readonly Warning[]) {
-  const leftOut = listLeftOut(changeSet, tables).map(({ name }) => name)
-  return {
-    warnings: [...warnings, ...changeSet.warnings],
-    notes:
-      leftOut.length > 0 ? [`Left out, and still as the mistake left them: ${formatShortList(leftOut)}`] : undefined,
-  }
 }

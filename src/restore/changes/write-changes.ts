@@ -21,6 +21,8 @@ export interface StagedRepair {
   /** True if the tables have every effect that triggers had during the mistake. */
   hasAllEffects: boolean
   partitionChanges: PartitionChanges[]
+  /** The tables that lost rows too, and are not repaired. No trigger may fill them. */
+  lostTables: string[]
   /** The folder for the lists of conflicts. */
   dir: string
 }
@@ -56,7 +58,12 @@ export async function writeChanges(live: Client, repair: StagedRepair, mode: Wri
     const { name } = table.existing
     const { rowChanges, reasons } = await countDecisions(live, table)
     const rows = rowChanges.returned + rowChanges.reverted + rowChanges.removed
-    tables.push({ name, target: name, method: 'undo', rows, rowChanges })
+    tables.push({
+      name,
+      target: name,
+      rows,
+      ...(table.changes.from ? { method: 'merge' } : { method: 'undo', rowChanges }),
+    })
     warnings.push(...toWarnings('conflicts', reasons && `${name} has conflicts, which stay as they are (${reasons})`))
     if (reasons) conflicts.push(...(await listConflicts(live, table, repair.dir)))
   }
@@ -103,7 +110,10 @@ async function writeAndCheck(live: Client, repair: StagedRepair, results: readon
   await write()
 
   // An update that moves a row to another partition counts as an insert.
-  const filled = results.flatMap(({ target, rows, rowChanges }) => (rowChanges?.returned ? { target, rows } : []))
+  const filled = results.flatMap(({ target, rows, rowChanges }) =>
+    (rowChanges?.returned ?? rows) > 0 ? { target, rows } : [],
+  )
+  filled.push(...repair.lostTables.map((target) => ({ target, rows: 0 })))
   if (mode.triggers && triggers.names.length > 0) await requireNoRelatedInserts(live, filled, triggers)
 
   // Only a trigger, or the action of a foreign key, can change a row after it was written.

@@ -24,6 +24,9 @@ export type TableRestorePlan = { table: TableInfo; target: string } & (
 /** `key` is empty if the table has no unique key, and equal rows are counted. */
 export type MergePlan = Extract<TableRestorePlan, { way: 'merge' }>
 
+/** A plan whose target does not exist yet. */
+export type CreationPlan = Exclude<TableRestorePlan, MergePlan>
+
 /** The advice that ends most refusals. */
 export const INTO_HINT = 'To get all rows in a new table, add --into NAME'
 

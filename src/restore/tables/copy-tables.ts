@@ -10,12 +10,14 @@ import { type Client, queryValue } from '../../postgres/restore/session-queries.
 import { NO_EVENT_TRIGGERS } from '../../postgres/connection/session-settings.ts'
 import { findChanges, includesTree, isDestructive } from '../changes/change-set.ts'
 import { planChangedTable } from '../changes/plan-repair.ts'
-import { describeRemainder, planRepair } from '../changes/stage-repair.ts'
+import { requireSameParents } from '../changes/replaced-parents.ts'
+import { stageChanges } from '../changes/run-decisions.ts'
+import { planRepair } from '../changes/stage-repair.ts'
 import { analyzeTables } from './analyze.ts'
 import { requireSameCatalog } from './catalog-digest.ts'
 import { addForeignKeys, validateCheckConstraints } from './constraints.ts'
 import { buildTableDdl } from './ddl.ts'
-import { INTO_HINT, type MergePlan, type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
+import { type CreationPlan, INTO_HINT, type NewTableNaming, requireOwnerPrivileges } from './choose-strategy.ts'
 import { createDependents } from './create-dependents.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { planLargeObjects } from './find-large-objects.ts'
@@ -23,22 +25,19 @@ import { findOrphanedRows } from './referrers.ts'
 import type { SavedRevert } from './revert.ts'
 import {
   createEmptySelection,
-  getRenumbering,
-  listOmittedRelatedTables,
   planSelectedTable,
   type RowSelection,
   selectRows,
   type TableRestoreScope,
 } from './select-rows.ts'
-import { describeRelatedLoss } from './related-tables.ts'
-import { advanceSequences } from './sequences.ts'
+import { planSequenceAdvances } from './sequences.ts'
 import {
   hasRestoredRows,
   type TableRestoreSessions,
   toSuperuserConnection,
   withSessions,
 } from '../../postgres/restore/restore-sessions.ts'
-import { requireLiveDiskSpace, type RowsToCopy, selectRowsToCopy, stageRows } from './stage-rows.ts'
+import { requireLiveDiskSpace, selectRowsToCopy, stageRows } from './stage-rows.ts'
 import { findTable, type TableInfo } from './table-info.ts'
 import {
   type CopiedTables,
@@ -170,29 +169,23 @@ async function planAndWrite(
   // The related rows are found through the missing rows, so the selection must precede the copy.
   const selection = changeSet || into !== undefined ? createEmptySelection() : await selectRows(options, tables)
   const plans = await Array.fromAsync(tables, (table) => planTable(sessions, options, selection, table))
-  const undone = plans.filter((plan): plan is MergePlan => changeSet !== undefined && plan.way === 'merge')
-  if (!options.mayChangeRows && undone.some(({ target }) => isDestructive(changeSet && findChanges(changeSet, target))))
+  const merged = plans.filter((plan) => plan.way === 'merge')
+  if (!options.mayChangeRows && merged.some(({ target }) => isDestructive(changeSet && findChanges(changeSet, target))))
     return { tables: [], warnings: [], needsConfirmation: true }
 
-  const planned: (Omit<PreparedTable, 'rows'> & { selections: RowsToCopy[] })[] = []
-  for (const plan of plans.filter((plan) => !changeSet || plan.way !== 'merge')) {
-    const ddl = await buildTableDdl(sessions, plan, options)
-    const selections = await selectRowsToCopy(sessions, options, selection, plan)
-    const warnings = [...ddl.warnings, ...toWarnings('not-restored', getRenumbering(selection, plan.table).excluded)]
-    const from = selections[0]?.from
-    if (from && plan.way !== 'new table') await requireFittingTypes(sessions, plan, from)
-    if (from && plan.way === 'recreate') warnings.push(...(await findOrphanedRows(sessions, plan.table, from)))
-    planned.push({ plan, ...ddl, warnings, selections })
-  }
-  const changes = changeSet && (await planRepair(sessions, { ...options, changeSet }, undone))
-  const allRows = [...planned.flatMap(({ selections }) => selections), ...(changes?.rows ?? [])]
+  // The rows of a live table are decided one by one. The other tables are created.
+  const { repair, rows, remainder, sequences } = await planRepair(sessions, { ...options, selection, tables }, merged)
+  const created = await Array.fromAsync(
+    plans.filter((plan) => plan.way !== 'merge'),
+    (plan) => planCreation(sessions, options, plan),
+  )
+  const allRows = [...created.flatMap(({ selections }) => selections), ...rows]
   const largeObjects = await planLargeObjects(
     sessions,
     allRows.flatMap(({ written }) => written),
     await findUnlinkedObjects(sessions, options, plans),
   )
-  const createsObjects = largeObjects.missing.length > 0 || planned.some(({ plan }) => plan.way !== 'merge')
-  if (createsObjects) await requireSameCatalog(sessions.restored, options, tables)
+  if (largeObjects.missing.length + created.length > 0) await requireSameCatalog(sessions.restored, options, tables)
   if (isSuperuser) await requireLiveDiskSpace(sessions, allRows, largeObjects.missing)
 
   // Up to this line, the live database was only read.
@@ -200,17 +193,32 @@ async function planAndWrite(
   const altersTriggers =
     !isSuperuser && !triggers && (await live.query(NO_EVENT_TRIGGERS).then(() => false, isPermissionDenied))
   const all: PreparedTable[] = []
-  for (const { selections, ...table } of planned)
-    all.push({ ...table, rows: await Array.fromAsync(selections, (rows) => stageRows(sessions, rows)) })
-  for (const { plan, warnings } of all) warnings.push(...(await advanceSequences(sessions, plan)))
-  const { repair, warnings = [] } = (await changes?.stage()) ?? {}
+  for (const { selections, ...table } of created)
+    all.push({ ...table, inserts: await Array.fromAsync(selections, (some) => stageRows(sessions, some)) })
+  for (const table of repair.tables) await stageChanges(live, table)
+  for (const { plan, warnings } of all)
+    for (const advance of await planSequenceAdvances(sessions, plan)) {
+      sequences.push(advance.sql)
+      warnings.push(...advance.warnings)
+    }
+  for (const sql of sequences) await live.query(`begin; ${sql}; commit`)
 
-  const hasRows = all.some(({ rows }) => rows.some(({ count }) => count > 0))
-  const losses =
-    changeSet && into === undefined
-      ? describeRemainder(changeSet, tables, warnings)
-      : listRemainingLosses(hasRows ? selection : createEmptySelection(), tables)
+  const losses = into === undefined ? remainder : { warnings: [] }
   return writeTables(sessions, all, { ...options, isSuperuser, altersTriggers, losses, largeObjects, repair })
+}
+
+/** Builds the definition of a table that the copy-back creates, and selects its rows. */
+async function planCreation(sessions: TableRestoreSessions, options: CopyTablesOptions, plan: CreationPlan) {
+  const ddl = await buildTableDdl(sessions, plan, options)
+  const selections = await selectRowsToCopy(sessions, options, plan)
+  const warnings = [...ddl.warnings]
+  const from = selections[0]?.from
+  if (from && plan.way === 'recreate') {
+    await requireFittingTypes(sessions, plan, from)
+    await requireSameParents(sessions, options, plan.table, from)
+    warnings.push(...(await findOrphanedRows(sessions, plan.table, from)))
+  }
+  return { plan, ...ddl, warnings, selections }
 }
 
 /** Chooses the strategy for one table. Unless a script will write the rows, checks that the session can do that. */
@@ -234,16 +242,6 @@ export async function planTable(
   })
 }
 
-/** Says which related rows are still lost after the selected rows of `tables` have returned. */
-export function listRemainingLosses(selection: RowSelection, tables: readonly TableInfo[]) {
-  const left = listOmittedRelatedTables(selection, tables)
-  const messages = left.map((table) => `${describeRelatedLoss(table)}, and was not copied back`)
-  return {
-    warnings: [...toWarnings('not-restored', ...messages), ...selection.warnings],
-    relatedTables: left.length > 0 ? left.map(({ name }) => name) : undefined,
-  }
-}
-
 function isPermissionDenied(error: pg.DatabaseError): true {
   if (error.code !== '42501') throw error
   return true
@@ -252,7 +250,8 @@ function isPermissionDenied(error: pg.DatabaseError): true {
 /** The next step to suggest if the live database rejects the restored rows, keyed by SQLSTATE. */
 const HINTS_BY_SQLSTATE: Record<string, string> = {
   '23502': `restored rows violate a NOT NULL constraint. Drop it, copy back, and add it again. ${INTO_HINT}`,
-  '23503': `restore both tables together, each with --table, and copy them back in one command. If you already did, a live row in that table conflicts with a restored row on a unique key, or the tables reference each other. ${INTO_HINT}`,
+  '23503': `restore the table that has the parents too, and copy both back in one command. ${INTO_HINT}`,
+  '23505': `a live row has the same value in that index. Remove it, or restore again with a --where that excludes the old row. ${INTO_HINT}`,
   '23514': `restored rows violate a check constraint or the bounds of a partition, or a default partition has rows within those bounds. ${INTO_HINT}`,
   '57014':
     'attaching a large partition would block other tables for too long. Add --into NAME, and attach that table at a quiet time',

@@ -13,7 +13,7 @@ import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { blankAttverOptions, quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { startChain } from '../../util/process/pipeline.ts'
 import { buildInheritedCheckSql } from './constraints.ts'
-import type { TableRestorePlan } from './choose-strategy.ts'
+import type { CreationPlan, TableRestorePlan } from './choose-strategy.ts'
 import { buildGrantSql, GRANT_TARGET_SQL } from './privileges.ts'
 import {
   getRestoredEnvironment,
@@ -70,10 +70,9 @@ const UNRELATED_KINDS = /^(?:ENCODING|STDSTRINGS|SEARCHPATH|DATABASE|DATABASE PR
  */
 export async function buildTableDdl(
   sessions: TableRestoreSessions,
-  plan: TableRestorePlan,
+  plan: CreationPlan,
   options: SchemaDumpOptions,
 ): Promise<TableDdl> {
-  if (plan.way === 'merge') return EMPTY_DDL
   const { restored, live } = sessions
   const { table, target } = plan
   const [hasSchema] = await queryColumn<boolean>(live, 'select to_regnamespace($1) is not null', table.schema)

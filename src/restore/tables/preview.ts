@@ -2,13 +2,13 @@
  * Describes what copying tables back would change, and what else was lost with them, without writing to the live
  * database.
  */
+import { rm } from 'node:fs/promises'
 import type { LostDependents, RestoredTable } from '../../contract/results.ts'
-import { hasErrorCode, ignoreErrorCodes, messageOf } from '../../core/errors.ts'
+import { errors, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
 import { formatWarning } from '../../core/warnings.ts'
-import { findPartitionChanges } from './changed-partitions.ts'
 import { listMissingObjects } from './changed-types.ts'
-import { type MergePlan, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
+import { type CreationPlan, type MergePlan, requireOwnerPrivileges, type TableRestorePlan } from './choose-strategy.ts'
 import type { CopyTablesOptions } from './copy-tables.ts'
 import { describeDependents, findLostDependents } from './find-dependents.ts'
 import { describePublications, planPublications } from './publications.ts'
@@ -23,20 +23,20 @@ import { findTable, listUserTables, rereadTables, type TableInfo } from './table
 import { planLargeObjects, type WrittenValues } from './find-large-objects.ts'
 import { findOrphanedRows, findSequencePosition } from './referrers.ts'
 import { selectRowsToCopy } from './stage-rows.ts'
-import { findUniqueConflicts } from './unique-conflicts.ts'
 import { findUnlinkedObjects, type UnlinkedObjects } from './unlinked-large-objects.ts'
 import { describeRefusal, describeUnchecked, findViolations } from './violations.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import { matchCondition } from './condition.ts'
 import { findChanges, includesTree, isDestructive } from '../changes/change-set.ts'
 import { planChangedTable } from '../changes/plan-repair.ts'
+import { saveMissingRows } from '../changes/missing-rows.ts'
+import { requireSameParents } from '../changes/replaced-parents.ts'
 import { previewChangeSet } from '../changes/preview-changes.ts'
 import { readSampleRows } from './sample-rows.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
 import {
   countOmittedRows,
   createEmptySelection,
-  findRowsToMerge,
   getCondition,
   getRenumbering,
   listOmittedRelatedTables,
@@ -45,7 +45,6 @@ import {
   selectRows,
   type TableRestoreScope,
 } from './select-rows.ts'
-import { describeMissingParents } from './related-tables.ts'
 import { fillKnownNames, formatTableRestoreCommand } from '../../core/shell.ts'
 
 type TablePreview = Omit<RestoredTable, 'copyBack'> & { changes: string[] }
@@ -110,10 +109,13 @@ export async function previewTables(input: PreviewScope, names: readonly string[
     const selection = scope.changeSet
       ? createEmptySelection()
       : await selectRows(scope, named).catch(createEmptySelection)
-    const repaired = await previewRepair(scope, named)
+    const related = listOmittedRelatedTables(selection, named)
+    const all = [...named, ...(await rereadTables(restored, related))]
+    const repaired = await previewRepair(scope, selection, all)
     const withDependents: TableInfo[] = []
-    const add = async (table: TableInfo, lostWith?: string) => {
-      const { way, samples = [], ...found } = repaired.get(table) ?? (await previewChanges(scope, selection, table))
+    for (const [index, table] of all.entries()) {
+      const lostWith = related[index - named.length]?.parent
+      const { way, samples = [], ...found } = repaired.get(table) ?? (await previewCreation(scope, selection, table))
       const rows = (await countRows(restored, table.name)) + countOmittedRows(scope, table)
       preview.tables.push({ name: table.name, rows, ...found, lostWith })
       preview.samples.push(...samples.filter(({ rows }) => rows.length > 0))
@@ -121,9 +123,6 @@ export async function previewTables(input: PreviewScope, names: readonly string[
         preview.isDestructive = true
       if (!lostWith && (input.dependents || way === 'recreate')) withDependents.push(table)
     }
-    for (const table of named) await add(table)
-    for (const { name, parent } of listOmittedRelatedTables(selection, named))
-      for (const table of await rereadTables(restored, [{ name }])) await add(table, parent)
     const remarks = preview.tables[0]?.changes ?? []
     remarks.push(...selection.warnings.map(formatWarning))
 
@@ -147,24 +146,32 @@ interface PlanPreview extends Pick<TablePreview, 'changes' | 'counts' | 'rowChan
 /** `written` is undefined if the copy-back would write nothing. */
 type RowsPreview = PlanPreview & { written?: WrittenValues[] }
 
-async function previewChanges(scope: PreviewScope, selection: RowSelection, table: TableInfo): Promise<PlanPreview> {
+async function planTable(
+  sessions: TableRestoreSessions,
+  scope: PreviewScope,
+  selection: RowSelection,
+  table: TableInfo,
+) {
+  const [reread = table] = await rereadTables(sessions.restored, [table])
+  const { changeSet } = scope
+  return changeSet
+    ? planChangedTable(sessions.live, reread, { ...scope, changeSet })
+    : planSelectedTable(sessions, scope, selection, reread)
+}
+
+/** Previews a table that the copy-back creates. */
+async function previewCreation(scope: PreviewScope, selection: RowSelection, table: TableInfo): Promise<PlanPreview> {
   const preview: PlanPreview = { changes: [] }
   try {
     await withSessions(scope, async (sessions) => {
-      const [reread = table] = await rereadTables(sessions.restored, [table])
-      const { changeSet } = scope
-      const plan = await (changeSet
-        ? planChangedTable(sessions.live, reread, { ...scope, changeSet })
-        : planSelectedTable(sessions, scope, selection, reread))
+      const plan = await planTable(sessions, scope, selection, table)
+      if (plan.way === 'merge') throw errors.sourceLocked('it has changed during the preview')
       preview.way = plan.way
       const publications = describePublications(await planPublications(sessions, plan))
-      const { written = [], ...described } = await describePlan(sessions, scope, selection, plan)
+      const { written = [], ...described } = await describePlan(sessions, scope, plan)
       Object.assign(preview, described)
       const unlinked = await findUnlinkedObjects(sessions, scope, [plan])
-      if (unlinked.ids.length > 0) preview.isUnchanged = undefined
       preview.changes.push(...publications, ...(await describeLargeObjects(sessions, written, unlinked)))
-
-      if (plan.way === 'merge' && plan.existing.triggers.length > 0) preview.triggers = plan.existing.triggers
       if (!scope.hasRestoreLogin && !preview.isUnchanged) await requireOwnerPrivileges(sessions.live, plan)
     })
   } catch (error) {
@@ -181,38 +188,68 @@ function describeProblem(scope: PreviewScope, error: unknown): string {
     : `Cannot compare it with the live table: ${messageOf(error)}`
 }
 
-/** Previews the tables whose changes are undone row by row. They are decided together, because their rows depend on each other. */
-async function previewRepair(scope: PreviewScope, named: readonly TableInfo[]): Promise<Map<TableInfo, PlanPreview>> {
-  const { changeSet } = scope
+/** Previews the tables whose live tables take the rows. They are decided together, because their rows depend on each other. */
+async function previewRepair(scope: PreviewScope, selection: RowSelection, tables: readonly TableInfo[]) {
   const previews = new Map<TableInfo, PlanPreview>()
-  if (!changeSet) return previews
   const plans = new Map<MergePlan, TableInfo>()
+  const missing = new Map<MergePlan, Awaited<ReturnType<typeof saveMissingRows>>>()
+  const reportProblem = (table: TableInfo, error: unknown) =>
+    previews.set(table, { way: 'merge', changes: [describeProblem(scope, error)] })
+
   const compare = async (sessions: TableRestoreSessions) => {
-    for (const table of named) {
-      const [reread = table] = await rereadTables(sessions.restored, [table])
-      const plan = await planChangedTable(sessions.live, reread, { ...scope, changeSet }).catch(
-        ignoreErrorCodes('SOURCE_UNFIT'),
-      )
-      if (plan?.way === 'merge') plans.set(plan, table)
-    }
+    for (const table of tables)
+      try {
+        const plan = await planTable(sessions, scope, selection, table)
+        if (plan.way !== 'merge') continue
+        if (!scope.changeSet) missing.set(plan, await saveMissingRows(sessions, scope, selection, plan))
+        plans.set(plan, table)
+      } catch (error) {
+        if (!hasErrorCode(error, 'SOURCE_UNFIT')) throw error
+        reportProblem(table, error)
+      }
+
+    const lost = [...missing.values()].map(({ changes }) => changes)
+    const changeSet = scope.changeSet ?? { tables: lost, warnings: [], isPartial: true }
     for (const { plan, written, ...preview } of await previewChangeSet(sessions, { ...scope, changeSet }, [
       ...plans.keys(),
     ])) {
       const unlinked = await findUnlinkedObjects(sessions, scope, [plan])
+      if (unlinked.ids.length > 0) preview.isUnchanged = undefined
       preview.changes.push(...(await describeLargeObjects(sessions, written, unlinked)))
       if (!scope.hasRestoreLogin && !preview.isUnchanged)
         await requireOwnerPrivileges(sessions.live, plan).catch((error) =>
           preview.changes.push(describeProblem(scope, error)),
         )
-      previews.set(plans.get(plan) as TableInfo, { ...preview, way: 'merge' })
+      const compared = missing.get(plan)
+      const described = compared
+        ? describeMissingRows(scope, selection, plan, { ...preview, lost: compared.lost, edited: compared.edited })
+        : preview
+      previews.set(plans.get(plan) as TableInfo, { ...described, way: 'merge' })
     }
   }
   await withSessions(scope, compare).catch((error: unknown) => {
-    const problem = describeProblem(scope, error)
-    for (const table of plans.size > 0 ? plans.values() : named)
-      previews.set(table, { way: 'merge', changes: [problem] })
+    for (const table of tables) if (!previews.has(table)) reportProblem(table, error)
   })
+  for (const { changes } of missing.values()) await rm(changes.path, { force: true })
   return previews
+}
+
+/** A backup cannot tell which rows the mistake has hit, so its preview counts the rows that differ from the live table. */
+function describeMissingRows(
+  scope: PreviewScope,
+  selection: RowSelection,
+  { table, key }: MergePlan,
+  { lost, edited, rowChanges, changes, ...preview }: PlanPreview & { lost: number; edited: number },
+): PlanPreview {
+  const { excluded, doubt } = getRenumbering(selection, table)
+  const renumbered = [excluded ?? [], (!preview.isUnchanged && doubt) || []].flat().map(toSentence)
+  const isCounted = !preview.isUnchanged && key.length === 0 && getCondition(scope, table).where !== undefined
+  const counting = 'It has no unique key, so equal rows are counted, and a row that was edited counts as lost'
+  return {
+    ...preview,
+    counts: { lost, restored: rowChanges?.returned ?? 0, edited },
+    changes: [...renumbered, ...(isCounted ? [counting] : []), ...changes],
+  }
 }
 
 const toSentence = (text: string): string =>
@@ -247,22 +284,15 @@ async function describeReferrers(sessions: TableRestoreSessions, table: TableInf
 async function describePlan(
   sessions: TableRestoreSessions,
   scope: PreviewScope,
-  selection: RowSelection,
-  plan: TableRestorePlan,
+  plan: CreationPlan,
 ): Promise<RowsPreview> {
   const { restored } = sessions
   const { table } = plan
-  const listWritten = async () =>
-    (await selectRowsToCopy(sessions, scope, selection, plan)).flatMap(({ written }) => written)
+  const listWritten = async () => (await selectRowsToCopy(sessions, scope, plan)).flatMap(({ written }) => written)
   const all = `${table.name} t`
   const selectMatching = async () =>
     `${all} where ${await matchCondition(restored, table, getCondition(scope, table), all)}`
-  if (
-    scope.changeSet &&
-    scope.where !== undefined &&
-    plan.way !== 'merge' &&
-    (await countRows(restored, await selectMatching())) === 0
-  )
+  if (scope.changeSet && scope.where !== undefined && (await countRows(restored, await selectMatching())) === 0)
     return { changes: ['No row matches the condition'], isUnchanged: true }
   if (plan.way === 'new table')
     return {
@@ -271,36 +301,16 @@ async function describePlan(
       ].concat(describeCounting(scope, plan)),
       written: await listWritten(),
     }
-  if (plan.way === 'recreate') {
-    const from = await selectMatching()
-    const counts = { lost: await countRows(restored, all), restored: await countRows(restored, from), edited: 0 }
-    const remark =
-      'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies'
-    const changes = [remark, ...(await describeReferrers(sessions, table, from))]
-    for (const name of await listMissingObjects(sessions, table))
-      changes.push(`The copy-back is refused unless ${name} is created first`)
-    return describeRows(sessions, plan, from, { counts, changes, written: await listWritten() })
-  }
 
-  const { missing, changed, unselected } = await findRowsToMerge(sessions, scope, selection, plan)
-  const count = await countRows(restored, missing)
-  const counts = { lost: count + unselected, restored: count, edited: changed }
-  const { excluded, doubt } = getRenumbering(selection, table)
-  const changes = [excluded ?? [], (count > 0 && doubt) || []].flat().map(toSentence)
-  if (count === 0) return { counts, changes, isUnchanged: true }
-  const isRestored = (name: string) => name === table.name || unquoteKeywords(name) in selection.rows
-  changes.push(...(await describeMissingParents(sessions, { plan, selected: missing }, isRestored)))
-  const conflicts = await findUniqueConflicts(sessions, plan, missing)
-  counts.restored -= conflicts.count
-  changes.push(...conflicts.remarks)
-  const partitions = await findPartitionChanges(sessions, plan, missing)
-  if (partitions)
-    changes.push(
-      `${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`,
-    )
-  if (plan.key.length === 0 && getCondition(scope, table).where !== undefined)
-    changes.push('It has no unique key, so equal rows are counted, and a row that was edited counts as lost')
-  return describeRows(sessions, plan, missing, { counts, changes, written: [{ table: table.name, from: missing }] })
+  const from = await selectMatching()
+  await requireSameParents(sessions, scope, table, from)
+  const counts = { lost: await countRows(restored, all), restored: await countRows(restored, from), edited: 0 }
+  const remark =
+    'The table is missing from the live database. Copying it back recreates it with its indexes, triggers, privileges and policies'
+  const changes = [remark, ...(await describeReferrers(sessions, table, from))]
+  for (const name of await listMissingObjects(sessions, table))
+    changes.push(`The copy-back is refused unless ${name} is created first`)
+  return describeRows(sessions, plan, from, { counts, changes, written: await listWritten() })
 }
 
 /** Says how a table without a key gets its rows back. The command needs a dump, which is restored table by table. */

@@ -224,23 +224,3 @@ async function findOrphans(
   const parents = await readLiveRows(sessions, parent, { from, key: referenced, isUnique: true })
   return `${needsParent} and not exists (select from ${parents} l where l.key = ${buildRowTextSql(key.columns)})`
 }
-
-/** Returns a sentence for each parent that lacks rows which the selected rows refer to, unless it is restored too. */
-export async function describeMissingParents(
-  sessions: TableRestoreSessions,
-  rows: Pick<MissingRows, 'plan' | 'selected'>,
-  isRestored: (table: string) => boolean,
-): Promise<string[]> {
-  const sentences: string[] = []
-  for (const key of await listOutgoingKeys(sessions.live, rows.plan.target)) {
-    const isOrphan = !isRestored(key.parent) && (await findOrphans(sessions, key, rows, undefined))
-    if (isOrphan === undefined)
-      sentences.push(`The copy-back is refused if ${key.parent} lacks the parent of a row, which was not checked`)
-    const count = isOrphan ? await countRows(sessions.restored, `${rows.selected} and ${isOrphan}`) : 0
-    if (count > 0)
-      sentences.push(
-        `Restore ${key.parent} first: it lacks the parent of ${plural(count, 'row')}, so the copy-back would be refused`,
-      )
-  }
-  return [...new Set(sentences)]
-}

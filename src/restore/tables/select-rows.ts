@@ -26,7 +26,7 @@ import { type RelatedTable, selectRelatedRows } from './related-tables.ts'
 import { loadRows, saveRows } from './row-files.ts'
 import { hasRestartedSequence, requireNoReusedKeys } from './sequences.ts'
 import { rereadTables, type TableInfo } from './table-info.ts'
-import { excludeRenumberedRows, type Renumbering } from './unique-conflicts.ts'
+import { excludeRenumberedRows, type Renumbering } from './renumbered-rows.ts'
 
 /** The databases of a table restore, and the rows that it is about. Table names are normalized by `unquoteKeywords`. */
 export interface TableRestoreScope extends TableRestoreDatabases {

@@ -4,7 +4,6 @@
  */
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
-import type { Warning } from '../../core/warnings.ts'
 import { queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import type { TableRestorePlan } from './choose-strategy.ts'
@@ -122,23 +121,13 @@ export async function requireNoReusedKeys(
 }
 
 /**
- * Advances each live sequence that is behind its value in the backup, for example after TRUNCATE … RESTART IDENTITY.
- * When merging into an existing table, locks the table against concurrent inserts during the change.
+ * Plans to advance each live sequence that is behind its value in the backup, for example after TRUNCATE … RESTART
+ * IDENTITY. Only reads the databases.
  *
  * @param from - The rows that return, as a FROM clause with the alias `t`, if the restored table does not have them.
- * @returns A warning for each referring column that the sequence may not have passed.
+ * @returns For each sequence, statements for a transaction, which locks an existing table against concurrent inserts,
+ *   and a warning for each referring column that the sequence may not have passed.
  */
-export async function advanceSequences(
-  sessions: TableRestoreSessions,
-  plan: TableRestorePlan,
-  from?: string,
-): Promise<Warning[]> {
-  const advances = await planSequenceAdvances(sessions, plan, from)
-  for (const { sql } of advances) await sessions.live.query(`begin; ${sql}; commit`)
-  return advances.flatMap(({ warnings }) => warnings)
-}
-
-/** Returns the statements and the warnings of {@link advanceSequences} for each sequence. Only reads the databases. */
 export async function planSequenceAdvances(sessions: TableRestoreSessions, plan: TableRestorePlan, from?: string) {
   if (plan.way === 'new table') return []
   const lock = plan.way === 'merge' ? `lock table ${plan.target} in share row exclusive mode;` : ''

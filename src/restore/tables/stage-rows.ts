@@ -1,14 +1,10 @@
-/**
- * Selects the rows to copy, and loads them into a temporary table in the live database. The target table is not locked
- * until the final INSERT.
- */
+/** Selects the rows of a table that a copy-back creates, and loads them into a temporary table in the live database. */
 import { errors } from '../../core/errors.ts'
 import { formatBytes } from '../../core/format.ts'
 import { queryColumn } from '../../postgres/restore/session-queries.ts'
 import { readTablespaceFreeSpace } from '../../postgres/server/server-space.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
-import { findPartitionChanges, type PartitionChanges } from './changed-partitions.ts'
-import type { TableRestorePlan } from './choose-strategy.ts'
+import type { CreationPlan } from './choose-strategy.ts'
 import {
   buildRowTextSql,
   generateTempName,
@@ -16,23 +12,10 @@ import {
   transferRows,
   withoutUserCode,
 } from '../../postgres/restore/restore-sessions.ts'
-import { findTable, pickColumns, type TableColumn, type TableInfo } from './table-info.ts'
-import { buildDigestSql, listSearchableColumns } from './compare-rows.ts'
+import { findTable, type TableColumn, type TableInfo } from './table-info.ts'
 import { matchCondition } from './condition.ts'
 import type { WrittenValues } from './find-large-objects.ts'
-import { findRowsToMerge, getCondition, type RowSelection, type TableRestoreScope } from './select-rows.ts'
-
-export interface StagedRows {
-  count: number
-  /** The statements that write the staged rows to the target table. The last one affects each written row. */
-  statements: string[]
-  /**
-   * A query that returns one row for each staged row that the open transaction has not written to the target table with
-   * the same values.
-   */
-  findDifferences: string
-  partitionChanges?: PartitionChanges
-}
+import { getCondition, type TableRestoreScope } from './select-rows.ts'
 
 export interface RowsToCopy {
   /** A FROM clause that selects the rows in the restored instance, with the table alias `t`. */
@@ -40,29 +23,15 @@ export interface RowsToCopy {
   to: TableInfo
   /** The values that are written, for finding their large objects. */
   written: WrittenValues[]
-  /** The key of a merge. If it is not empty, a row is skipped if a live row has the same unique value. */
-  key?: string[]
-  partitionChanges?: PartitionChanges
 }
 
 /** Determines which restored rows to copy. Returns one entry for each live table that receives rows. */
 export async function selectRowsToCopy(
   sessions: TableRestoreSessions,
   scope: TableRestoreScope,
-  selection: RowSelection,
-  plan: TableRestorePlan,
+  plan: CreationPlan,
 ): Promise<RowsToCopy[]> {
   const { table, target } = plan
-  if (plan.way === 'merge') {
-    const columns = getWritableColumns(plan.existing).filter(({ name }) =>
-      table.columns.some((column) => column.name === name),
-    )
-    const { missing } = await findRowsToMerge(sessions, scope, selection, plan)
-    const partitionChanges = await findPartitionChanges(sessions, plan, missing)
-    const written = [{ table: table.name, from: missing }]
-    return [{ from: missing, written, to: { ...plan.existing, columns }, key: plan.key, partitionChanges }]
-  }
-
   const matches = await matchCondition(sessions.restored, table, getCondition(scope, table), `${table.name} t`)
   if (plan.way === 'new table') {
     const columns = table.columns.filter(({ virtualExpression }) => virtualExpression === null)
@@ -83,34 +52,22 @@ export async function selectRowsToCopy(
 const getWritableColumns = ({ columns }: TableInfo): TableColumn[] => columns.filter(({ isGenerated }) => !isGenerated)
 
 /**
- * Copies rows as text into a temporary table of the live database. Returns the row count and an INSERT statement that
+ * Copies rows as text into a temporary table of the live database. Returns an INSERT statement that
  * converts the text to the column types and writes the rows to the target table.
  *
  * Run the INSERT as the table's owner, because the conversion evaluates domain constraints, which may contain untrusted
  * code.
  */
-export async function stageRows(sessions: TableRestoreSessions, rows: RowsToCopy): Promise<StagedRows> {
-  const { restored, live } = sessions
-  const { from, to, key = [], partitionChanges } = rows
+export async function stageRows({ restored, live }: TableRestoreSessions, { from, to }: RowsToCopy): Promise<string> {
   const names = to.columns.map(({ name }) => name)
   const lines = `pg_temp.${generateTempName()}`
   await live.query(`create table ${lines} (line text); grant select on ${lines} to ${quoteIdentifier(to.bareOwner)};
     create type ${lines}_row as (${formatColumnDefinitions(to.columns)})`)
-  const values = `select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
-  const insert = `insert into ${to.name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value ${values}`
-  const statements = [key.length > 0 ? `${insert} on conflict do nothing` : insert]
-
-  // The age of a row is at most zero if this transaction, a subtransaction or a later transaction wrote it.
-  const searchable = await listSearchableColumns(restored, pickColumns(to, key), from)
-  const sameKey = ['true', ...searchable.map(({ name }) => `t.${name} operator(pg_catalog.=) s.${name}`)].join(' and ')
-  const digest = buildDigestSql(names)
-  const findDifferences = `select ${digest} from (${values}) t except all
-    select ${digest} from ${to.name} t where age(t.xmin) <= 0 and exists (select from (${values}) s where ${sameKey})`
-
-  const count = await withoutUserCode(restored, () =>
+  await withoutUserCode(restored, () =>
     transferRows(restored, `(select ${buildRowTextSql(names)} from ${from})`, live, lines),
   )
-  return { count, findDifferences, partitionChanges, statements }
+  return `insert into ${to.name} ${names.length > 0 ? `(${names.join(', ')})` : ''} overriding system value
+    select (r).* from (select line::${lines}_row as r from ${lines} offset 0) parsed`
 }
 
 /** Formats columns as in CREATE TABLE. */

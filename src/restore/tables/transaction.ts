@@ -6,30 +6,27 @@ import { rename, writeFile } from 'node:fs/promises'
 import pg from 'pg'
 import type { CopyBackResult } from '../../contract/results.ts'
 import { errors } from '../../core/errors.ts'
-import { plural } from '../../core/format.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { type Client, queryColumn } from '../../postgres/restore/session-queries.ts'
 import { toWalXid } from '../../postgres/replication/wal-files.ts'
 import { readJson } from '../../util/filesystem/durable-files.ts'
 import { type StagedRepair, type WriteMode, writeChanges } from '../changes/write-changes.ts'
 import { buildOwnerGrantSql, type TableDdl } from './ddl.ts'
-import { insertOutsideDefaults } from './changed-partitions.ts'
-import { getTargetOwner, INTO_HINT, type TableRestorePlan } from './choose-strategy.ts'
+import { type CreationPlan, getTargetOwner } from './choose-strategy.ts'
 import { createLargeObjects, requireLargeObjects } from './create-large-objects.ts'
 import type { LargeObjectPlan } from './find-large-objects.ts'
 import { applyGrants } from './privileges.ts'
 import { changeExclusions } from './publications.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from '../../postgres/privileges/run-as-owner.ts'
 import { LIVE_LOCK_TIMEOUT, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
-import type { StagedRows } from './stage-rows.ts'
-import { changedRowsError, disableTriggers, findLiveTriggers, requireNoRelatedInserts } from './triggers.ts'
 import { writeSamples } from './sample-file.ts'
 
 export type CopiedTables = Omit<CopyBackResult, 'source' | 'instance'>
 
 export interface PreparedTable extends TableDdl {
-  plan: TableRestorePlan
-  rows: StagedRows[]
+  plan: CreationPlan
+  /** The statements that insert the staged rows. */
+  inserts: string[]
 }
 
 export interface TransactionOptions {
@@ -45,7 +42,7 @@ export interface TransactionOptions {
 
 interface WriteTablesOptions extends TransactionOptions, WriteMode {
   /** The changes to undo in live tables, after `all` are written. */
-  repair?: StagedRepair
+  repair: StagedRepair
   /**
    * The losses in other tables. They are part of the receipt, because a retry after the commit could no longer detect
    * them.
@@ -69,13 +66,13 @@ export async function writeTables(
   await live.query('begin isolation level read committed')
 
   // Large objects come first, because no table is locked yet, and a trigger may read them.
-  const [fallbackOwner = repair?.tables[0]?.existing.bareOwner ?? ''] = all.map(({ plan }) => getTargetOwner(plan))
+  const [fallbackOwner = repair.tables[0]?.existing.bareOwner ?? ''] = all.map(({ plan }) => getTargetOwner(plan))
   const objectWarnings = await createLargeObjects(sessions, largeObjects.missing, fallbackOwner)
 
   const revokes: string[] = []
   for (const { plan, schema, relations, beforeRows } of all) {
     for (const sql of schema) await live.query(sql)
-    const privileges = plan.way === 'merge' ? ['usage'] : ['usage', 'create']
+    const privileges = ['usage', 'create']
     if (options.isSuperuser)
       revokes.push(
         ...(await grantTemporarySchemaAccess(live, getTargetOwner(plan), [plan.target, ...relations], privileges)),
@@ -84,11 +81,8 @@ export async function writeTables(
   }
   const exclusions = all.flatMap((table) => table.exclusions)
   await changeExclusions(live, 'add', exclusions)
-  const enableTriggers = options.altersTriggers ? await disableTriggers(live, listLiveTables(all), ['insert']) : []
-  const copied = await writeRows(live, all, options)
-  for (const sql of enableTriggers) await live.query(sql)
-  if (options.triggers) await requireSameRows(live, all, copied, options)
-  if (repair) revokes.push(...(await addRepair(live, repair, options, copied)))
+  const copied = await fillTables(live, all, options)
+  if (repair.tables.length > 0) revokes.push(...(await addRepair(live, repair, options, copied)))
   await requireLargeObjects(sessions, largeObjects)
   copied.warnings.push(...largeObjects.warnings, ...objectWarnings)
   if (largeObjects.missing.length > 0) copied.largeObjects = largeObjects.missing.length
@@ -111,10 +105,6 @@ export async function writeTables(
   await live.query([...revokes, 'set local statement_timeout = 0', 'commit'].join('; '))
   return copied
 }
-
-/** A new table gets its triggers after its rows, so only these tables have triggers that fire. */
-const listLiveTables = (all: readonly PreparedTable[]) =>
-  all.flatMap(({ plan }) => (plan.way === 'merge' ? [plan.existing] : []))
 
 /** Undoes the changes, and adds the outcome to `copied`. Returns the statements that revoke temporary privileges. */
 async function addRepair(live: Client, repair: StagedRepair, mode: WriteMode, copied: CopiedTables) {
@@ -154,60 +144,16 @@ async function applyAccess(live: Client, prepared: PreparedTable): Promise<Warni
   return applyGrants(live, prepared)
 }
 
-async function writeRows(
-  live: Client,
-  all: readonly PreparedTable[],
-  { isSuperuser, triggers, losses }: WriteTablesOptions,
-) {
+/** A new table gets its triggers and foreign keys after its rows. */
+async function fillTables(live: Client, all: readonly PreparedTable[], { losses }: WriteTablesOptions) {
   const copied: CopiedTables = { ...losses, warnings: [...losses.warnings], tables: [] }
-  const owners = all.map(({ plan }) => getTargetOwner(plan))
-  for (const [at, { plan, rows }] of all.entries()) {
-    const { table, target } = plan
-    const owner = getTargetOwner(plan)
-    const options = { enableTriggers: isSuperuser && triggers, bypassPolicies: isSuperuser && forcesPolicies(plan) }
-    let written = 0
-    for (const { statements, partitionChanges } of rows) {
-      const run = () => runAsOwner(live, owner, statements, options)
-      written += await (partitionChanges ? insertOutsideDefaults(live, partitionChanges, run) : run())
-      if (partitionChanges) copied.warnings.push({ id: 'restored-differently', message: partitionChanges.description })
-    }
-    // Fire deferred triggers as late as possible, because deferred foreign keys may form a cycle.
-    if (owners[at + 1] !== owner) await fireDeferredTriggers(live, owner, options)
-    const skipped = rows.reduce((sum, { count }) => sum + count, 0) - written
-    const reason = 'a live row has the same unique value'
-    if (skipped > 0)
-      copied.warnings.push({
-        id: 'not-restored',
-        message: `${plural(skipped, 'row')} of ${target} could not be inserted: ${reason}. ${INTO_HINT}`,
-      })
-    copied.tables.push({ name: table.name, target, method: plan.way, rows: written })
+  for (const { plan, inserts } of all) {
+    let rows = 0
+    for (const sql of inserts) rows += await runAsOwner(live, getTargetOwner(plan), [sql])
+    await fireDeferredTriggers(live, getTargetOwner(plan), {})
+    copied.tables.push({ name: plan.table.name, target: plan.target, method: plan.way, rows })
   }
   return copied
-}
-
-const forcesPolicies = (plan: TableRestorePlan): boolean => plan.way === 'merge' && plan.existing.forcesPolicies
-
-/**
- * Throws SOURCE_UNFIT unless the live tables have every restored row with its original values. Only a trigger can
- * change a value.
- */
-async function requireSameRows(
-  live: Client,
-  all: readonly PreparedTable[],
-  { tables, relatedTables = [] }: CopiedTables,
-  { isSuperuser }: WriteTablesOptions,
-): Promise<void> {
-  const triggers = findLiveTriggers(listLiveTables(all))
-  if (triggers.names.length === 0) return
-  for (const { plan, rows } of all)
-    for (const { findDifferences } of rows) {
-      const count = await runAsOwner(live, getTargetOwner(plan), [findDifferences], {
-        bypassPolicies: isSuperuser && forcesPolicies(plan),
-      })
-      if (count > 0) throw changedRowsError(plan.target, count, triggers)
-    }
-  const merged = tables.filter(({ method, rows }) => method === 'merge' && rows > 0)
-  await requireNoRelatedInserts(live, [...merged, ...relatedTables.map((target) => ({ target, rows: 0 }))], triggers)
 }
 
 /**

@@ -1,75 +1,11 @@
-/** Predicts which missing rows would duplicate a live row that has another key. Only reads the live database. */
+/** Finds the missing rows whose key has only changed. Only reads the live database. */
 import { plural } from '../../core/format.ts'
-import { queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
+import { queryColumn } from '../../postgres/restore/session-queries.ts'
 import { buildRowTextSql, countRows, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
-import { INTO_HINT, type MergePlan } from './choose-strategy.ts'
-import { buildDigestSql, hasPlainEquality, listStoredColumns, readLiveRows } from './compare-rows.ts'
+import { INTO_HINT } from './choose-strategy.ts'
+import { buildDigestSql, listStoredColumns, readLiveRows } from './compare-rows.ts'
 import type { MissingRows } from './loss-tracker.ts'
 import { pickColumns } from './table-info.ts'
-
-/** Query for the unique indexes and exclusion constraints of the table `$1` and of its partitions. */
-const UNIQUE_INDEXES_SQL = `select indexrelid::regclass::text as name,
-    array(select quote_ident(attname) from pg_attribute where attrelid = indrelid and attnum = any((indkey::int2[])[0:indnkeyatts - 1])
-      order by attname::text) as columns,
-    indisunique and indisvalid and indpred is null and indexprs is null and indrelid = $1::regclass as "isPlain",
-    to_jsonb(i) ->> 'indnullsnotdistinct' = 'true' as "hasUniqueNulls"
-  from pg_index i join pg_class c on c.oid = indexrelid where (indisunique or indisexclusion) and (indrelid = $1::regclass
-    or not relispartition and indrelid in (select relid from pg_partition_tree($1::regclass))) order by 1`
-
-interface UniqueIndex {
-  name: string
-  columns: string[]
-  isPlain: boolean
-  hasUniqueNulls: boolean | null
-}
-
-/**
- * Counts the rows that a merge would skip because of a unique index other than its key.
- *
- * @param missing - The rows to insert, as a FROM clause with the alias `t` that ends in a WHERE condition.
- * @returns That number, and sentences for the preview, also about the indexes that cannot be checked.
- */
-export async function findUniqueConflicts(sessions: TableRestoreSessions, plan: MergePlan, missing: string) {
-  const { restored, live } = sessions
-  const remarks: string[] = []
-  const old = await queryRows<UniqueIndex>(restored, UNIQUE_INDEXES_SQL, plan.table.name)
-  const stored = listStoredColumns(plan)
-
-  const tests: string[] = []
-  for (const index of await queryRows<UniqueIndex>(live, UNIQUE_INDEXES_SQL, plan.target)) {
-    const { name, columns, isPlain, hasUniqueNulls } = index
-    if (isPlain && plan.key.length > 0 && plan.key.every((column) => columns.includes(column))) continue
-    const key = pickColumns(plan.existing, columns)
-    if (!isPlain || !key.every(hasPlainEquality) || !columns.every((column) => stored.includes(column))) {
-      remarks.push(
-        `A row cannot come back if it conflicts with another row in the index ${name}, which was not checked`,
-      )
-      continue
-    }
-
-    const list = columns.map((column) => `t.${column}`).join(', ')
-    const isIndexed = hasUniqueNulls ? 'true' : `num_nulls(${list}) = 0`
-    const from = `${missing} and ${isIndexed}`
-    const liveRows = await readLiveRows(sessions, plan.existing, {
-      from,
-      key: pickColumns(plan.table, columns),
-      isUnique: true,
-    })
-    tests.push(`${isIndexed} and exists (select from ${liveRows} l where l.key = ${buildRowTextSql(columns)})`)
-
-    // Under an index that is newer than the backup, the restored rows can also conflict with each other.
-    if (!old.some((other) => other.isPlain && other.columns.join() === columns.join()))
-      tests.push(`(t.tableoid, t.ctid) in (select relation, address from (select t.tableoid, t.ctid,
-        row_number() over (partition by ${list} order by t.tableoid, t.ctid) from ${from}) r (relation, address, position) where position > 1)`)
-  }
-
-  const count = tests.length > 0 ? await countRows(restored, `${missing} and (${tests.join(' or ')})`) : 0
-  if (count > 0)
-    remarks.unshift(
-      `${plural(count, 'row')} cannot come back, because another row has the same value in a unique index. ${INTO_HINT}`,
-    )
-  return { count, remarks }
-}
 
 /** Query for the columns of the table `$1` on either side of a foreign key with ON UPDATE CASCADE. */
 const CASCADING_COLUMNS_SQL = `select distinct quote_ident(attname) from pg_constraint join pg_attribute
