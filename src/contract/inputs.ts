@@ -147,10 +147,7 @@ export const WORKFLOWS = {
             .describe(
               'recreate the views, foreign keys and other objects that were dropped with the tables; only: do not copy the tables',
             ),
-          triggers: z
-            .boolean()
-            .default(true)
-            .describe('false: fire no triggers and check no foreign keys; needs a superuser'),
+          triggers: z.boolean().default(true).describe('false: do not fire the triggers of the live tables'),
           revert: z
             .array(z.string().min(1))
             .min(1)

@@ -5,6 +5,9 @@ import { afterAll, beforeAll, beforeEach } from 'vitest'
 import { type Cluster, type ClusterOptions, createCluster } from '../../scripts/toolbox/postgres.ts'
 import { copyTablesBack, type CopyTablesOptions } from '../../src/restore/tables/copy-tables.ts'
 import { previewTables } from '../../src/restore/tables/preview.ts'
+import { resolveRevertedColumns, saveRevert, toChangeSet } from '../../src/restore/tables/revert.ts'
+import { findTable, type TableInfo } from '../../src/restore/tables/table-info.ts'
+import { withRestoredSession } from '../../src/postgres/restore/restore-sessions.ts'
 
 export let cluster: Cluster
 
@@ -46,6 +49,19 @@ export const orderOf = (tables: string[], more: Partial<CopyTablesOptions> = {})
 
 export const copyBack = (tables: string | string[], more?: Partial<CopyTablesOptions>) =>
   copyTablesBack(orderOf([tables].flat(), more))
+
+/** Saves the difference that `update t set …` makes to the original state, as a restore with `--revert` would. */
+export async function prepareRevert(assignments: string, columns: string[]) {
+  await cluster.query(`create table wrong as table t; update wrong set ${assignments}`, 'copy')
+  return withRestoredSession(cluster.connection('copy'), new AbortController().signal, async (restored) => {
+    const table = (await findTable(restored, 't')) as TableInfo
+    const names = await resolveRevertedColumns(restored, table, columns)
+    const path = await saveRevert(restored, names, { before: 'public.t t', after: 'public.wrong t' }, newReceipt())
+    const revert = { ...names, path, table: 'public.t' }
+    return { revert, changeSet: await toChangeSet(restored, table, revert, newReceipt()), mayChangeRows: true }
+  })
+}
+
 export const previewNamedTables = (...names: string[]) => previewTables(orderOf(names), names)
 export const previewDependents = async (name: string) =>
   (await previewTables(orderOf([name], { dependents: 'with' }), [name])).dependents

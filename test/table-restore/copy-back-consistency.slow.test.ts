@@ -1,33 +1,20 @@
 /** Tests that a copy-back restores large objects, does not reuse IDs, and previews what a schema change does to it. */
 import { describe, expect, it } from 'vitest'
 import { lookUpProgram } from '../../scripts/toolbox/find.ts'
-import { withRestoredSession } from '../../src/postgres/restore/restore-sessions.ts'
-import { resolveRevertedColumns, saveRevert } from '../../src/restore/tables/revert.ts'
-import { findTable, type TableInfo } from '../../src/restore/tables/table-info.ts'
 import {
   cluster,
   copyBack,
   live,
   mistake,
-  newReceipt,
   preview,
   previewWith,
+  prepareRevert,
   useDatabases,
   values,
 } from '../support/copy-back.ts'
 import { warningsOf } from '../support/warnings.ts'
 
 useDatabases()
-
-/** Saves the difference between the backup of `t` and its state after `update t set …`, as a restore would. */
-async function prepareRevert(assignments: string, columns: string[]) {
-  await cluster.query(`create table wrong as table t; update wrong set ${assignments}`, 'copy')
-  return withRestoredSession(cluster.connection('copy'), new AbortController().signal, async (restored) => {
-    const names = await resolveRevertedColumns(restored, (await findTable(restored, 't')) as TableInfo, columns)
-    const path = await saveRevert(restored, names, { before: 'public.t t', after: 'public.wrong t' }, newReceipt())
-    return { revert: { ...names, path, table: 'public.t' } }
-  })
-}
 
 async function loginAsApp() {
   await live('alter role app login; grant create on schema public to app')
@@ -178,7 +165,7 @@ describe('large objects', () => {
 
   it('come back only for the values that a revert changes', async () => {
     await mistake(MANAGED, 'update t set body = null; delete from t where id = 2')
-    expect((await copyBack('t', await prepareRevert('body = null', ['body']))).warnings).toEqual([])
+    expect((await copyBack('t', await prepareRevert('body = null', ['body']))).warnings).toMatchObject([{ id: 'conflicts' }])
     expect(await listObjects()).toEqual(['70001 one', '70003 unused'])
   })
 
@@ -281,7 +268,7 @@ describe('the preview after a schema change', () => {
       `update t set m = 'ok'; ${RENAME}`,
     )
     const options = await prepareRevert(`m = 'ok'`, ['m'])
-    expect(await preview('t', options)).toMatch(/^0 of 1 come back.*'sad'/s)
+    expect(await preview('t', options)).toMatch(/^0 change back.*'sad'/s)
     await expect(copyBack('t', options)).rejects.toThrow(`'sad'`)
   })
 
@@ -292,7 +279,10 @@ describe('the preview after a schema change', () => {
     ['alter table t alter name type varchar(3)', /^0 of 2 .*1 row violates the type character varying\(3\)/s],
     ['alter table t alter id type int', /^0 of 2 .*1 row violates the type integer/s],
     ['alter type pair add attribute b int', /public\.pair.*not checked/],
-    [`alter table t add unique (name); insert into t values (7, 'Ana')`, /^1 of 2 .*same value/s],
+    [
+      `alter table t add unique (name); insert into t values (7, 'Ana')`,
+      /^1 of 2 .*has its unique value in public.t_name_key/s,
+    ],
     ['create unique index lower_name on t (lower(name))', /lower_name.*not checked/],
     [
       `create function f(text) returns bool language sql as 'select false'; alter table t add constraint rule check (f(name))`,

@@ -28,6 +28,7 @@ describe('triggers and rules of the live table', () => {
   const SECRETS = `create table t (id int primary key, secret text, at timestamptz default now()) partition by hash (id);
     create table t0 partition of t for values with (modulus 1, remainder 0); alter table t owner to app; alter table t0 owner to app;
     insert into t values (1, 'a'), (2, 'b')`
+  const asOwner = { live: async () => `${cluster.connection('live')} user=app` }
   const later = (body: string) =>
     trigger('later', body)
       .replace(/create trigger later before/, 'create constraint trigger later after')
@@ -35,11 +36,21 @@ describe('triggers and rules of the live table', () => {
 
   it.each([
     ['changes a value', trigger('encrypt', 'new.secret = md5(new.secret)')],
-    ['skips a row', trigger('filter', 'if new.id = 2 then return null; end if')],
     ['updates a row just before the commit', later(`update t set secret = 'x' where id = new.id`)],
-  ])('writes nothing if a trigger %s, and the owner can copy back with --no-triggers', async (_, sql) => {
-    await mistake(SECRETS, `delete from t; ${sql}; alter role app login`)
-    const asOwner = { live: async () => `${cluster.connection('live')} user=app` }
+  ])('sets the old values again if a trigger %s', async (_, sql) => {
+    await mistake(SECRETS, `${sql}; alter role app login`)
+    for (const login of [{}, asOwner]) {
+      await live('delete from t')
+      await copyBack('t', login)
+      expect(await values('select id, secret from t order by 1')).toEqual(['1 a', '2 b'])
+    }
+    expect(await values('select distinct tgenabled from pg_trigger')).toEqual(['O'])
+  })
+
+  const FILTER = trigger('filter', 'if new.id = 2 then return null; end if')
+
+  it('writes nothing if a trigger skips a row, and the owner can copy back with --no-triggers', async () => {
+    await mistake(SECRETS, `delete from t; ${FILTER}; alter role app login`)
     const refusal = {
       message: expect.stringContaining('differ from the backup'),
       next: expect.stringContaining('--no-triggers'),
@@ -52,10 +63,7 @@ describe('triggers and rules of the live table', () => {
   })
 
   it('does not advise --no-triggers for a trigger that it cannot disable', async () => {
-    await mistake(
-      SECRETS,
-      `delete from t; ${trigger('encrypt', 'new.secret = md5(new.secret)')} alter table t enable always trigger encrypt`,
-    )
+    await mistake(SECRETS, `delete from t; ${FILTER} alter table t enable always trigger filter`)
     await expect(copyBack('t')).rejects.toMatchObject({ next: 'add --into NAME to get the rows in a new table' })
   })
 

@@ -208,7 +208,7 @@ describe('copy-back of a table with a key', () => {
       `delete from t; insert into t values (3, 'a')`,
     )
     expect(warningsOf(await copyBack('t'))).toEqual([
-      expect.stringContaining('1 row of public.t could not be inserted'),
+      expect.stringContaining('1 row: another row has its unique value in public.t_mail_key'),
     ])
     expect(await values('select id, mail from t order by id')).toEqual(['2 b', '3 a'])
   })

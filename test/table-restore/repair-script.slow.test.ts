@@ -96,7 +96,7 @@ it('decides when it runs, commits the rest, lists the conflicts, and exits with 
     'The repair is committed.',
     'public.users|0|0|2|2',
     'public.users|11|edited since|posts|(no row)|0|1',
-    'public.users|12|other rows refer to it|(all)|(no row)|12, import12, 0|12, import12, 0',
+    'public.users|12|it is referred to by other rows|(all)|(no row)|12, import12, 0|12, import12, 0',
   ])
   expect(stderr).toContain('The repair is committed, but the rows with a conflict stay as they are: 2')
   expect(status).toBe(3)

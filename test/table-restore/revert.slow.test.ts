@@ -1,9 +1,6 @@
 /** Tests that a revert changes only the values that a mistake changed, and that nobody has edited since. */
 import { expect, it, onTestFinished } from 'vitest'
-import { withRestoredSession } from '../../src/postgres/restore/restore-sessions.ts'
-import { resolveRevertedColumns, saveRevert, toChangeSet } from '../../src/restore/tables/revert.ts'
-import { findTable, type TableInfo } from '../../src/restore/tables/table-info.ts'
-import { cluster, copyBack, live, mistake, newReceipt, preview, useDatabases, values } from '../support/copy-back.ts'
+import { cluster, copyBack, live, mistake, prepareRevert, preview, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 
 useDatabases()
@@ -11,14 +8,7 @@ useDatabases()
 /** Runs `update t set …` in the live database, and saves the difference as a restore would. */
 async function makeMistake(setup: string, assignments: string, columns: string[]) {
   await mistake(setup, `update t set ${assignments}`)
-  await cluster.query(`create table wrong as table t; update wrong set ${assignments}`, 'copy')
-  return withRestoredSession(cluster.connection('copy'), new AbortController().signal, async (restored) => {
-    const table = (await findTable(restored, 't')) as TableInfo
-    const names = await resolveRevertedColumns(restored, table, columns)
-    const path = await saveRevert(restored, names, { before: 'public.t t', after: 'public.wrong t' }, newReceipt())
-    const revert = { ...names, path, table: 'public.t' }
-    return { revert, changeSet: await toChangeSet(restored, table, revert, newReceipt()), mayChangeRows: true }
-  })
+  return prepareRevert(assignments, columns)
 }
 
 const RECORDS = `create table t (id int primary key, content text, ttl int);

@@ -141,7 +141,7 @@ describe('related tables', () => {
 
   it('name their missing parent if they are requested alone', async () => {
     await mistake(EVENTS, 'delete from contacts where id = 7')
-    expect(await preview('events')).toContain('Restore public.contacts first: it lacks the parent of 1 row')
+    expect(await preview('events')).toContain('1 row: its parent is missing or is another row in public.contacts')
   })
 
   it('include the descendants in the same table', async () => {

@@ -1,6 +1,6 @@
 /** Tests that a repair undoes the changes of a mistake in all tables, and leaves the work of others alone. */
 import { describe, expect, it, onTestFinished } from 'vitest'
-import { cluster, live, useDatabases, values } from '../support/copy-back.ts'
+import { cluster, copyBack, live, mistake, previewNamedTables, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
 import { dumpRows, makeMistake } from '../support/undo-changes.ts'
 
@@ -97,6 +97,12 @@ describe('without later changes, the preview is exact and all rows end as they w
        insert into u values ('A', 'ok')`,
       `delete from t where n = 1; update t set "Key" = 'b', b = '111', c = 'y', p = '(b,2)'; insert into t values ('C', 'ok')`,
     ],
+    'keys that are equal to their parents, but differ as text': [
+      `create extension citext; create table a (k citext, n numeric, primary key (k, n)); insert into a values ('ana', 1);
+       create table b (k citext, n numeric(5, 2), foreign key (k, n) references a on delete cascade); insert into b values ('ANA', 1)`,
+      'delete from a',
+      { tables: ['a'], where: 'true' },
+    ],
     'a trigger that creates a row which returns too': [
       `${BLOG} create table profiles (id serial primary key, owner int references users on delete cascade, bio text);
        create function add_profile() returns trigger language plpgsql as 'begin insert into profiles (owner) values (new.id); return null; end';
@@ -134,6 +140,13 @@ it.each(['postgres', 'app'])(
     expect(await values('select posts from users order by id')).toEqual(['2', '2', '3', '2'])
   },
 )
+
+it('lets a trigger count a row if others have brought the counter to its old value, and lists it', async () => {
+  const { repair } = await makeMistake(BLOG + COUNTERS + POSTS, 'delete from posts where id = 1')
+  await live('insert into posts (author, topic) values (3, 1)')
+  expect((await repair()).conflicts).toEqual([expect.stringMatching(/^1 \| it had its old value again/)])
+  expect(await values('select posts from topics order by id')).toEqual(['5', '4'])
+})
 
 it('changes and removes no live row without a confirmation, but inserts rows', async () => {
   const { repair } = await makeMistake(BLOG + POSTS, 'delete from users where id = 1')
@@ -264,4 +277,24 @@ it('advances a restarted sequence, and never lowers one', async () => {
   )
   await repair()
   expect(await values(`select nextval('users_id_seq') as users, nextval('posts_id_seq') as posts`)).toEqual(['5 14'])
+})
+
+describe('missing rows from a dump', () => {
+  const TABLES = ['users', 'posts']
+
+  it('stay out with their children if another row has taken a unique value', async () => {
+    await mistake(BLOG + POSTS, `delete from users where id in (2, 3); insert into users values (9, 'user2')`)
+    const { tables } = await previewNamedTables('users')
+    expect(tables.map(({ counts }) => counts?.restored)).toEqual([1, 2])
+    expect(await copyBack(TABLES)).toMatchObject({
+      tables: [{ rows: 1 }, { rows: 2 }],
+      warnings: [{ id: 'conflicts' }, { id: 'conflicts' }],
+    })
+  })
+
+  it('count once in the counters of triggers', async () => {
+    await mistake(BLOG + COUNTERS + POSTS, 'delete from users where id in (2, 3)')
+    expect((await copyBack(TABLES)).warnings).toEqual([])
+    expect(await dumpRows('live')).toEqual(await dumpRows('copy'))
+  })
 })

@@ -49,7 +49,7 @@ export function addInstanceCommands(program: CliCommand): void {
         'into',
       ]),
     )
-    .option('--no-triggers', 'skip triggers; a superuser also skips foreign key checks')
+    .option('--no-triggers', 'do not fire the triggers of the live tables')
     .option('--sql <file>', 'change nothing, and write the repair to this new file as a script for psql')
     .option(...CREDENTIALS_OPTION)
     .option('--yes', 'do not show a preview and ask, unless live rows change; see --confirm')

@@ -52,7 +52,7 @@ export const COUNT_COLUMNS = 'digest int8, count int8'
  * function of a type. Unlike a cast, the owner of a table cannot redefine that.
  */
 export const buildFieldsSql = (columns: readonly string[], alias = 't'): string =>
-  `(array[${columns.map((name) => `case num_nulls(${alias}.${name}) when 0 then concat(${alias}.${name}) collate "C" end`).join(', ')}]::text[])`
+  `(array[${columns.map((name) => `case pg_catalog.num_nulls(${alias}.${name}) when 0 then pg_catalog.concat(${alias}.${name}) collate "C" end`).join(', ')}]::text[])`
 
 /** Returns an SQL expression for a 64-bit hash of an expression of the type `text[]`. */
 export const buildFieldsDigestSql = (fields: string): string => `hashtextextended((${fields})::text collate "C", 0)`

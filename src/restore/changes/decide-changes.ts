@@ -9,6 +9,7 @@ import type { TableInfo } from '../tables/table-info.ts'
 import { digestFieldsSql, listKeyPositions, listPositions, pickFieldsSql, type TableChanges } from './change-set.ts'
 import { type ColumnType, type LinkedKey, type LiveConstraints, readLiveConstraints } from './live-constraints.ts'
 import { createLookup, type Lookup, matchForeignKey, matchIndex, matchText, nameTempTable } from './lookups.ts'
+import { describeReference } from './references.ts'
 
 /** The reasons for which a row, or some of its values, stay as they are. */
 export const CONFLICTS = {
@@ -242,16 +243,19 @@ function guardParent(table: RepairedTable, key: LinkedKey, side: RepairedTable |
   if (!side || !parent?.isKnown)
     return [{ lookup, statement: leaveOut(table, 'parent', key.parent, `${wanted} and not ${stays}`) }]
 
-  const returns = `exists (select from ${side.decided} o where ${parent.writes('o')} and ${parent.digest('o.target')} = ${id})`
+  const toSide = ({ existing, changes }: RepairedTable) => ({ table: existing, changes })
+  const { ofChild, ofParent } = describeReference(key, toSide(table), toSide(side))
+  const isParent = (row: string) => `${ofParent(row)} = ${ofChild('s.target')}`
+  const returns = `exists (select from ${side.decided} o where ${parent.writes('o')} and ${isParent('o.target')})`
   const isOtherRow = `exists (select from ${side.decided} o where o.before is not null and not o.is_done and o.action is null
-    and (o.after is null or o.is_replaced or ${parent.pick('o.before')} <> ${parent.pick('o.after')}) and ${parent.digest('o.before')} = ${id})`
+    and (o.after is null or o.is_replaced or ${parent.pick('o.before')} <> ${parent.pick('o.after')}) and ${isParent('o.before')})`
   const rejected = [`not ${stays}`, isOtherRow].map(
     (test) => `select id from ${table.decided} s where ${wanted} and not ${returns} and ${test}`,
   )
 
   // A row that also refers to a lost row which the user has not selected is no conflict. It returns with that row.
   const deselect = `update ${table.decided} s set action = null, is_selected = false where s.action = 'insert' and ${wanted} and not ${stays}
-    and exists (select from ${side.decided} o where not o.is_selected and o.after is null and ${parent.digest('o.before')} = ${id})`
+    and exists (select from ${side.decided} o where not o.is_selected and o.after is null and ${isParent('o.before')})`
   return [
     { lookup, statement: table.changes.isReferring ? deselect : undefined },
     { statement: leaveOut(table, 'parent', key.parent, `s.id in (${rejected.join(' union all ')})`) },

@@ -97,22 +97,20 @@ export function selectOldValues(changes: TableChanges, old: TableInfo, row: stri
   return `(select ${['0::oid as tableoid', ...values].join(', ')} from ${from}) t`
 }
 
-/** Lists the old values that a repair may write. The table must be staged in the restored session. */
-export function listWrittenValues(table: RepairedTable, old: TableInfo): WrittenValues[] {
-  const { staged, changes } = table
-  const { name } = old
-  if (changes.from) return [{ table: name, from: changes.from }]
-  const select = (condition: string) =>
-    selectOldValues(
-      changes,
-      old,
-      's.before',
-      `${staged} s where s.is_selected and s.before is not null and ${condition}`,
-    )
+/** Returns a FROM clause with the alias `t` for the selected old rows. The table must be staged in the restored session. */
+export const selectOldRows = ({ changes, staged }: RepairedTable, old: TableInfo): string =>
+  changes.from ?? selectOldValues(changes, old, 's.before', `${staged} s where s.is_selected and s.before is not null`)
+
+/** Lists the values that a repair writes. The rows must have been decided in the restored session. */
+export function listWrittenValues({ changes, decided }: RepairedTable, old: TableInfo): WrittenValues[] {
   return changes.columns.flatMap((column, index) => {
     if (changes.counts.deleted === 0 && !changes.changed.includes(column)) return []
-    const from = select(`s.before[${index + 1}] is distinct from s.after[${index + 1}]`)
-    return { table: name, column, from }
+    const isWritten = `s.action = 'insert' or s.action = 'update' and s.target[${index + 1}] is distinct from s.current[${index + 1}]`
+    return {
+      table: old.name,
+      column,
+      from: selectOldValues(changes, old, 's.target', `${decided} s where ${isWritten}`),
+    }
   })
 }
 

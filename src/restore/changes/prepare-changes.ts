@@ -15,7 +15,7 @@ import { type Client, queryColumn } from '../../postgres/restore/session-queries
 import { copyIntoRestored } from '../../postgres/restore/write-restored.ts'
 import { findMergeProblem } from '../tables/choose-strategy.ts'
 import { matchCondition } from '../tables/condition.ts'
-import { type LiveForeignKey, listOutgoingKeys } from '../tables/related-tables.ts'
+import { listOutgoingKeys } from '../tables/related-tables.ts'
 import { resolveRevertedColumns } from '../tables/revert.ts'
 import { createTempTable, saveRows } from '../tables/row-files.ts'
 import { findTable, pickColumns, type TableInfo } from '../tables/table-info.ts'
@@ -23,12 +23,12 @@ import type { CapturedChanges, CapturedTable } from './captured-changes.ts'
 import {
   type ChangeSet,
   combineVersions,
-  digestFieldsSql,
   expandFieldsSql,
   listPositions,
   summarizeChanges,
   type TableChanges,
 } from './change-set.ts'
+import { describeReference } from './references.ts'
 
 /** The instance with the definitions from before the mistake, and the part of the mistake to undo. */
 export interface ChangeRequest extends Pick<TableRestoreDatabases, 'restored' | 'live' | 'signal'> {
@@ -50,7 +50,7 @@ interface Entry {
   rows: string
   isNamed: boolean
   /** The foreign keys to changed tables. */
-  parents: { key: LiveForeignKey; parent: Entry }[]
+  parents: ({ parent: Entry } & ReturnType<typeof describeReference>)[]
 }
 
 /**
@@ -184,7 +184,8 @@ async function readEntries(restored: Client, captured: CapturedChanges & { dir: 
   for (const entry of entries)
     for (const key of await listOutgoingKeys(restored, entry.table.name)) {
       const parent = entries.find(({ table }) => (table.isPartitioned ? table.tree : [table.name]).includes(key.parent))
-      if (parent) entry.parents.push({ key, parent })
+      const toSide = ({ table, captured }: Entry) => ({ table, changes: captured })
+      if (parent) entry.parents.push({ parent, ...describeReference(key, toSide(entry), toSide(parent)) })
     }
 
   const pending = new Set(entries.toSorted((a, b) => Number(b.isNamed) - Number(a.isNamed)))
@@ -211,14 +212,14 @@ async function narrowChanges(restored: Client, request: ChangeRequest, entries: 
   }
   if (revert || relatedTables === false) return
 
-  const statements = entries.flatMap(({ captured, rows, parents }) =>
-    parents.flatMap(({ key, parent }) =>
+  const statements = entries.flatMap(({ rows, parents }) =>
+    parents.flatMap(({ parent, ofChild, ofParent }) =>
       ['before', 'after'].map(
         (
           row,
         ) => `update ${rows} s set is_selected = true where not s.is_selected and s.before is distinct from s.after and s.${row} is not null
-          and ${digestFieldsSql(`s.${row}`, listPositions(captured, key.columns))} in (
-            select ${digestFieldsSql(`p.${row}`, listPositions(parent.captured, key.referencedColumns))} from ${parent.rows} p
+          and ${ofChild(`s.${row}`)} in (
+            select ${ofParent(`p.${row}`)} from ${parent.rows} p
             where p.is_selected and p.${row} is not null)`,
       ),
     ),
@@ -248,10 +249,10 @@ async function deselectOthers(restored: Client, request: ChangeRequest, { captur
 /** Returns conditions for the changed rows `s` that selected rows refer to. A live row with such a key may be another row. */
 function listNeededParents(entry: Entry, entries: readonly Entry[], isPartial: boolean): string[] {
   return (isPartial ? entries : []).flatMap((child) =>
-    child.parents.flatMap(({ key, parent }) =>
+    child.parents.flatMap(({ parent, ofChild, ofParent }) =>
       parent === entry
-        ? `s.before is distinct from s.after and ${digestFieldsSql('s.before', listPositions(entry.captured, key.referencedColumns))} in (
-            select ${digestFieldsSql('c.before', listPositions(child.captured, key.columns))} from ${child.rows} c where c.is_selected)`
+        ? `s.before is distinct from s.after and ${ofParent('s.before')} in (
+            select ${ofChild('c.before')} from ${child.rows} c where c.is_selected)`
         : [],
     ),
   )

@@ -4,12 +4,12 @@ import type { RestoredTable } from '../../contract/results.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
 import { errors } from '../../core/errors.ts'
 import type { TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
-import type { Client } from '../../postgres/restore/session-queries.ts'
+import { type Client, queryColumn, queryValue } from '../../postgres/restore/session-queries.ts'
 import type { MergePlan } from '../tables/choose-strategy.ts'
 import type { WrittenValues } from '../tables/find-large-objects.ts'
 import { readSampleRows } from '../tables/sample-rows.ts'
-import { describeRefusal, describeUnchecked, findViolations } from '../tables/violations.ts'
-import { expandFieldsSql, findChanges, listPositions } from './change-set.ts'
+import { describeRefusal, describeUnchecked, findTypeViolations, findViolations } from '../tables/violations.ts'
+import { expandFieldsSql, listPositions } from './change-set.ts'
 import { countDecisions, listConflicts } from './conflicts.ts'
 import { buildDecisionSteps, type RepairedTable } from './decide-changes.ts'
 import {
@@ -17,6 +17,7 @@ import {
   findLostPartitions,
   listWrittenValues,
   type RepairScope,
+  selectOldRows,
   selectOldValues,
 } from './plan-repair.ts'
 import { lookUpRemotely, runSteps, stageChanges } from './run-decisions.ts'
@@ -41,10 +42,21 @@ export async function previewChangeSet(
   plans: readonly MergePlan[],
 ): Promise<ChangesPreview[]> {
   const { restored, live } = sessions
-  const tables = await describeRepairedTables(live, scope.changeSet, plans)
-  const { steps, unchecked } = buildDecisionSteps(tables)
+  const all = await describeRepairedTables(live, scope.changeSet, plans)
+  const findRepaired = (plan: MergePlan) => all.find(({ existing }) => existing === plan.existing) as RepairedTable
   await restored.query('begin')
-  for (const table of tables) await stageChanges(restored, table)
+  for (const table of all) await stageChanges(restored, table)
+
+  // The live server cannot even search for a value that its type refuses.
+  const refused: ChangesPreview[] = []
+  for (const plan of plans) {
+    const refusal = describeRefusal(
+      await findTypeViolations(sessions, plan, selectOldRows(findRepaired(plan), plan.table)),
+    )
+    if (refusal) refused.push(toRefused(plan, refusal))
+  }
+  const tables = all.filter((table) => !refused.some(({ plan }) => findRepaired(plan) === table))
+  const { steps, unchecked } = buildDecisionSteps(tables)
   await runSteps(restored, steps, lookUpRemotely(sessions)).catch((error: unknown) => {
     // The message of a data exception can quote a value, which must not reach the history of the run.
     if (!(error instanceof pg.DatabaseError) || !error.code?.startsWith('22')) throw error
@@ -53,50 +65,66 @@ export async function previewChangeSet(
     })
   })
 
-  return Array.fromAsync(plans, async (plan) => {
-    const table = tables.find(({ changes }) => changes === findChanges(scope.changeSet, plan.target)) as RepairedTable
-    const { rowChanges, reasons } = await countDecisions(restored, table)
-    const changes = reasons ? [`Conflicts stay as they are (${reasons})`] : []
-    const conflicts = await listConflicts(restored, table, scope.dir)
-    if (rowChanges.returned + rowChanges.reverted + rowChanges.removed === 0)
-      return { plan, rowChanges, changes, samples: conflicts, written: [], isUnchanged: true as const }
-
-    // Only a constraint that is newer than the old rows can refuse an old row.
-    const written = `${table.decided} s where s.action in ('insert', 'update')`
-    const targets = table.changes.from ?? selectOldValues(table.changes, plan.table, 's.target', written)
-    const violations = await findViolations(sessions, plan, targets, { isRevert: scope.revert !== undefined })
-    const refusal = describeRefusal(violations)
-    const indexes = table.indexes.flatMap(({ name }) =>
-      unchecked.includes(name) ? { name: `the index ${name}`, rows: undefined } : [],
-    )
-    if (refusal) {
-      const nothing = { ...rowChanges, returned: 0, reverted: 0, removed: 0 }
-      return {
-        plan,
-        rowChanges: nothing,
-        changes: [`Copying it back would be refused: ${refusal.reason}. ${refusal.next}`],
-        samples: [],
-        written: [],
-      }
-    }
-    changes.push(...describeUnchecked([...violations, ...indexes]))
-    const partitions = await findLostPartitions(sessions, table, plan)
-    if (partitions)
-      changes.push(
-        `${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`,
-      )
-
-    const triggers = hasBypassedTriggers(tables, !scope.changeSet.isPartial) ? [] : plan.existing.triggers
-    return {
-      plan,
-      rowChanges,
-      changes,
-      triggers: triggers.length > 0 ? triggers : undefined,
-      samples: [...(await readSamples(restored, table)), ...conflicts],
-      written: listWrittenValues(table, plan.table),
-    }
-  })
+  const isBypassed = hasBypassedTriggers(tables, !scope.changeSet.isPartial)
+  const decided = await Array.fromAsync(
+    plans.filter((plan) => tables.includes(findRepaired(plan))),
+    async (plan) => ({
+      ...(await describeDecisions(sessions, scope, plan, findRepaired(plan), unchecked)),
+      triggers: isBypassed || plan.existing.triggers.length === 0 ? undefined : plan.existing.triggers,
+    }),
+  )
+  return [...refused, ...decided]
 }
+
+const toRefused = (plan: MergePlan, { reason, next }: { reason: string; next: string }): ChangesPreview => ({
+  plan,
+  rowChanges: { returned: 0, reverted: 0, removed: 0, conflicts: 0 },
+  changes: [`Copying it back would be refused: ${reason}. ${next}`],
+  samples: [],
+  written: [],
+})
+
+/** Counts the decided rows of a table, and checks them against its other constraints. */
+async function describeDecisions(
+  sessions: TableRestoreSessions,
+  { revert, dir }: RepairScope & { dir: string },
+  plan: MergePlan,
+  table: RepairedTable,
+  uncheckedIndexes: readonly string[],
+): Promise<ChangesPreview> {
+  const { restored, live } = sessions
+  const { rowChanges, reasons } = await countDecisions(restored, table)
+  const changes = reasons ? [`Conflicts stay as they are (${reasons})`] : []
+  const conflicts = await listConflicts(restored, table, dir)
+  if (rowChanges.returned + rowChanges.reverted + rowChanges.removed === 0)
+    return { plan, rowChanges, changes, samples: conflicts, written: [], isUnchanged: true }
+
+  const written = `${table.decided} s where s.action in ('insert', 'update')`
+  const targets = table.changes.from ?? selectOldValues(table.changes, plan.table, 's.target', written)
+  const violations = await findViolations(sessions, plan, targets, { isRevert: revert !== undefined })
+  const refusal = describeRefusal(violations)
+  if (refusal) return toRefused(plan, refusal)
+
+  // A revert from dumps lacks the other columns that a check may need. Under a newer index, old rows may collide.
+  const unchecked = revert ? await queryColumn(live, COLUMN_CHECKS_SQL, plan.existing.tree, table.changes.changed) : []
+  for (const { name, isPlain } of table.indexes) {
+    const isNewer = !isPlain && (await queryValue<boolean>(restored, 'select to_regclass($1) is null', name))
+    if (isNewer || uncheckedIndexes.includes(name)) unchecked.push(`the index ${name}`)
+  }
+  changes.push(...describeUnchecked([...violations, ...unchecked.map((name) => ({ name, rows: undefined }))]))
+
+  const partitions = await findLostPartitions(sessions, table, plan)
+  if (partitions)
+    changes.push(
+      `${partitions.description}. The copy-back is refused if these rows fit no partition other than a default`,
+    )
+  const samples = [...(await readSamples(restored, table)), ...conflicts]
+  return { plan, rowChanges, changes, samples, written: listWrittenValues(table, plan.table) }
+}
+
+/** Query for the check constraints on the columns `$2` of the tables `$1`. */
+const COLUMN_CHECKS_SQL = `select distinct 'the check ' || quote_ident(conname) from pg_constraint join pg_attribute on attrelid = conrelid
+  where conrelid = any($1::regclass[]) and contype = 'c' and attnum = any(conkey) and quote_ident(attname) = any($2) order by 1`
 
 /** Reads a few of the rows that return, of the values that go back, and of the rows that are removed. */
 async function readSamples(restored: Client, { changes, existing, decided }: RepairedTable): Promise<SampleRows[]> {

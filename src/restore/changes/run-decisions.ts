@@ -40,11 +40,7 @@ export async function runSteps(client: Client, steps: readonly DecisionStep[], l
 }
 
 /** The settings under which a lookup prints values as the replay did, and sees every row or fails. */
-export const LOOKUP_SETTINGS = [
-  `set local timezone = 'UTC'`,
-  'set local search_path = pg_catalog, pg_temp',
-  NO_ROW_SECURITY,
-]
+export const LOOKUP_SETTINGS = [`set local timezone = 'UTC'`, NO_ROW_SECURITY]
 
 /** Returns the statement that fills `lookup.into` from a table with the probes, and locks the rows. */
 export const buildLockingLookupSql = (lookup: Lookup, probes: string): string =>
@@ -67,7 +63,9 @@ export const lookUpLocally =
       const owner = quoteIdentifier(table.bareOwner)
       await live.query(`grant select on ${probes} to ${owner}; grant insert on ${into} to ${owner}`)
       const statements = [...LOOKUP_SETTINGS, buildLockingLookupSql(lookup, probes)]
-      await runAsOwner(live, table.bareOwner, statements, { bypassPolicies: isSuperuser && table.forcesPolicies })
+      // The planner may need the owner's search path for the functions in an index.
+      const options = { bypassPolicies: isSuperuser && table.forcesPolicies, isDefinition: true }
+      await runAsOwner(live, table.bareOwner, statements, options)
     } else if ((await queryColumn(live, PARTS_WITH_USER_CODE_SQL, table.tree)).length === 0)
       await live.query(buildLockingLookupSql({ ...lookup, lock: undefined }, probes))
     else

@@ -152,7 +152,16 @@ function buildLookup(lookup: Lookup, owner: string): string[] {
   )
   const search =
     table.bareOwner === owner
-      ? [buildExecute(buildLockingLookupSql(lookup, probes))]
+      ? [
+          // The planner may need the owner's search path for the functions in an index.
+          ...buildIfRows(
+            PARTS_WITH_USER_CODE_SQL,
+            [ENTER_OWNER_SQL, ...LOOKUP_SETTINGS].map((sql) => buildExecute(sql)),
+            `using ${buildTextArray(table.tree)}`,
+          ),
+          buildExecute(buildLockingLookupSql(lookup, probes)),
+          buildExecute(LEAVE_OWNER_SQL),
+        ]
       : [
           ...buildIfRows(PARTS_WITH_USER_CODE_SQL, [refusal], `using ${buildTextArray(table.tree)}`),
           buildExecute(buildLockingLookupSql({ ...lookup, lock: undefined }, probes)),

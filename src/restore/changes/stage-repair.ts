@@ -6,6 +6,7 @@ import { toWarnings } from '../../core/warnings.ts'
 import { generateTempName, type TableRestoreSessions } from '../../postgres/restore/restore-sessions.ts'
 import type { PartitionChanges } from '../tables/changed-partitions.ts'
 import type { MergePlan } from '../tables/choose-strategy.ts'
+import { hasLargeObjects } from '../tables/find-large-objects.ts'
 import { describeRelatedLoss } from '../tables/related-tables.ts'
 import {
   getRenumbering,
@@ -18,10 +19,10 @@ import type { RowsToCopy } from '../tables/stage-rows.ts'
 import { pickColumns, type TableInfo } from '../tables/table-info.ts'
 import { requireFittingTypes } from '../tables/violations.ts'
 import { type ChangeSet, includesTree } from './change-set.ts'
-import type { RepairedTable } from './decide-changes.ts'
+import { buildDecisionSteps, type RepairedTable } from './decide-changes.ts'
 import { saveMissingRows } from './missing-rows.ts'
-import { describeRepairedTables, findLostPartitions, listWrittenValues, selectOldValues } from './plan-repair.ts'
-import { stageChanges } from './run-decisions.ts'
+import { describeRepairedTables, findLostPartitions, listWrittenValues, selectOldRows } from './plan-repair.ts'
+import { lookUpRemotely, runSteps, stageChanges } from './run-decisions.ts'
 import type { StagedRepair } from './write-changes.ts'
 
 /** The instance of a repair. Without `changeSet`, the repair inserts the missing rows of `selection`. */
@@ -44,16 +45,23 @@ export async function planRepair(sessions: TableRestoreSessions, request: Repair
   const partitionChanges: PartitionChanges[] = []
   const sequences: Awaited<ReturnType<typeof planSequenceAdvances>> = []
 
+  const findRepaired = (plan: MergePlan) => tables.find(({ existing }) => existing === plan.existing) as RepairedTable
+
+  // Large objects return before the rows are locked, so only a prediction can tell which of them are needed.
+  const isPredicted = plans.length > 0 && (await hasLargeObjects(restored))
   await restored.query('begin')
+  for (const table of tables) if (isPredicted || !table.changes.from) await stageChanges(restored, table)
+  for (const plan of plans) await requireFittingTypes(sessions, plan, selectOldRows(findRepaired(plan), plan.table))
+  if (isPredicted) await runSteps(restored, buildDecisionSteps(tables).steps, lookUpRemotely(sessions))
+
   for (const plan of plans) {
-    const table = tables.find(({ existing }) => existing === plan.existing) as RepairedTable
-    const { changes, staged } = table
-    if (!changes.from) await stageChanges(restored, table)
-    const selected = `${staged} s where s.is_selected and s.before is not null`
-    const from = changes.from ?? selectOldValues(changes, plan.table, 's.before', selected)
-    await requireFittingTypes(sessions, plan, from)
+    const table = findRepaired(plan)
+    const { changes } = table
+    const from = selectOldRows(table, plan.table)
     const to = { ...plan.table, columns: pickColumns(plan.table, changes.columns) }
-    rows.push({ from, to, written: listWrittenValues(table, plan.table) })
+    const columns = changes.counts.deleted > 0 ? changes.columns : changes.changed
+    const all = columns.map((column) => ({ table: plan.table.name, column, from }))
+    rows.push({ from, to, written: isPredicted ? listWrittenValues(table, plan.table) : all })
 
     const lost = await findLostPartitions(sessions, table, plan)
     if (lost) partitionChanges.push(lost)

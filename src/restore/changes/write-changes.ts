@@ -2,7 +2,7 @@
 import pg from 'pg'
 import type { CopiedTable } from '../../contract/results.ts'
 import type { SampleRows } from '../../contract/table-preview.ts'
-import { hasErrorCode } from '../../core/errors.ts'
+import { errors, hasErrorCode } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { fireDeferredTriggers, grantTemporarySchemaAccess, runAsOwner } from '../../postgres/privileges/run-as-owner.ts'
 import { type Client, queryValue } from '../../postgres/restore/session-queries.ts'
@@ -86,12 +86,23 @@ export async function writeChanges(live: Client, repair: StagedRepair, mode: Wri
   } catch (error) {
     const isRefusedRow = error instanceof pg.DatabaseError && /^2[37]/.test(error.code ?? '')
     const mayBeTrigger = mode.triggers && names.length > 0 && (isRefusedRow || hasErrorCode(error, 'SOURCE_UNFIT'))
-    if (!mayBeTrigger || !repair.hasAllEffects) throw error
+    if (!mayBeTrigger) throw error
+    if (!repair.hasAllEffects) throw blameTriggers(error, included)
     await live.query('rollback to triggers')
     await writeWithoutTriggers('the repair includes their effects')
   }
   await live.query('release triggers')
   return { tables, warnings, notes, conflicts, revokes }
+}
+
+/** The guards have checked the unique values, so a duplicate probably comes from a trigger. */
+function blameTriggers(error: unknown, tables: readonly RepairedTable[]): unknown {
+  if (!(error instanceof pg.DatabaseError) || error.code !== '23505') return error
+  const { names, next } = findLiveTriggers(tables.map(({ existing }) => existing))
+  return errors.sourceUnfit(
+    `Cannot copy back, and no row was written: ${error.message}. These triggers may have inserted that value: ${names.join(', ')}`,
+    { object: `${error.schema}.${error.table}`, next },
+  )
 }
 
 const withoutTriggers = ({ isSuperuser }: WriteMode): WriteMode => ({

@@ -103,7 +103,8 @@ export async function findViolations(
   return found
 }
 
-async function findTypeViolations(sessions: TableRestoreSessions, plan: TableRestorePlan, from: string) {
+/** Like {@link findViolations}, for only the types that have changed. */
+export async function findTypeViolations(sessions: TableRestoreSessions, plan: TableRestorePlan, from: string) {
   const found: Violation[] = []
   for (const { name, column, filter, isMissing } of await findTypeChanges(sessions, plan)) {
     const rows = await countMatches(sessions.restored, from, filter)
