@@ -29,6 +29,7 @@ const detailsSchema = z
       location: text,
     },
     ...{ drill: text, scope: text, target: text, verdict: text, host: text, dueAt: text, repository: text },
+    scriptPath: text,
     trace: optional(z.object({ kind: text })),
     verification: optional(z.object({ ok: z.boolean(), depth: z.string() })),
   })
@@ -171,8 +172,7 @@ export function summarizeVerificationHosts(runs: readonly PeriodRun[]) {
 export function listRecoveries(runs: readonly PeriodRun[]) {
   // A repair as SQL copies nothing back, and has its own record as a download.
   const listed = runs.filter(
-    ({ workflow, trace }) =>
-      [...REPORTED_WORKFLOWS, 'copyBack', 'download'].includes(workflow) && trace?.kind !== 'repair script',
+    ({ workflow, scriptPath }) => [...REPORTED_WORKFLOWS, 'copyBack', 'download'].includes(workflow) && !scriptPath,
   )
   // A download has a record of its start, which is listed only if the record of its end is missing.
   const ended = new Set(listed.filter(({ verdict }) => verdict !== NO_END).map(({ runId }) => runId))
