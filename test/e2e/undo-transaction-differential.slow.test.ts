@@ -55,7 +55,7 @@ interface Round {
   plan: Plan
   random: Random
   totals: Record<'rounds' | 'kills' | 'conflicts' | 'exact' | 'counters' | 'proposed' | 'notProposed', number>
-  /** What a failure reports. */
+  /** The plan, the commands and their output, for the message of a failure. */
   log: string[]
 }
 

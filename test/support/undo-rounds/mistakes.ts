@@ -6,7 +6,7 @@ export interface Mistake {
   name: string
   /** The table that a user would name. */
   table: string
-  /** What its transactions have in common with similar writes of the application. Absent for DDL. */
+  /** The search cannot tell its transactions from writes of the application with the same shape. Absent for DDL. */
   shape?: string
   /** Returns the statements for a list of IDs of `table`, or of posts for `votes`. The last one changes `table`. */
   build(ids: string): string

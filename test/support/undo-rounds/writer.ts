@@ -99,7 +99,7 @@ const WRITES: readonly Write[] = [
   },
 ]
 
-/** What the writer may do at present. */
+/** Limits the writes in one phase of a round. */
 export interface WriteScope {
   allows(write: Write): boolean
   /** Returns an ID from 1 to `count`. */
@@ -135,7 +135,7 @@ export function startWriter(first: Client, second: Client, random: Random, initi
 
   let onAttempt = () => {}
   const running = (async () => {
-    // The writer gives way before the server would look for a deadlock, and perhaps end the other transaction.
+    // This is shorter than deadlock_timeout, so a deadlock ends the write, and not the mistake or the repair.
     await first.query(`set lock_timeout = '100ms'`)
     for (; !isStopped; await delay(WRITE_INTERVAL_MS)) {
       await writeOnce()
