@@ -165,7 +165,9 @@ describe('large objects', () => {
 
   it('come back only for the values that a revert changes', async () => {
     await mistake(MANAGED, 'update t set body = null; delete from t where id = 2')
-    expect((await copyBack('t', await prepareRevert('body = null', ['body']))).warnings).toMatchObject([{ id: 'conflicts' }])
+    expect((await copyBack('t', await prepareRevert('body = null', ['body']))).warnings).toMatchObject([
+      { id: 'conflicts' },
+    ])
     expect(await listObjects()).toEqual(['70001 one', '70003 unused'])
   })
 

@@ -6,7 +6,14 @@ import { unquoteKeywords } from '../../core/sql-lexer.ts'
 import type { Client } from '../../postgres/restore/session-queries.ts'
 import { quoteLiteral } from '../../postgres/sql/quote.ts'
 import type { TableInfo } from '../tables/table-info.ts'
-import { digestFieldsSql, listKeyPositions, listPositions, pickFieldsSql, type TableChanges } from './change-set.ts'
+import {
+  digestFieldsSql,
+  isDestructive,
+  listKeyPositions,
+  listPositions,
+  pickFieldsSql,
+  type TableChanges,
+} from './change-set.ts'
 import { type ColumnType, type LinkedKey, type LiveConstraints, readLiveConstraints } from './live-constraints.ts'
 import { createLookup, type Lookup, matchForeignKey, matchIndex, matchText, nameTempTable } from './lookups.ts'
 import { describeReference } from './references.ts'
@@ -16,6 +23,7 @@ export const CONFLICTS = {
   edited: 'edited since',
   deleted: 'deleted since',
   disputed: 'edited during the mistake',
+  recounted: 'it had its old value again, and a trigger has changed that',
   key: 'another row has its key',
   unique: 'another row has its unique value',
   parent: 'its parent is missing or is another row',
@@ -118,7 +126,7 @@ function classifyRows(table: RepairedTable): DecisionStep[] {
   const { lookup, identify } = lookUpRows(
     table,
     rows,
-    isIncluded ? (losesKeys ? 'update' : 'no key update') : undefined,
+    isIncluded && isDestructive(changes) ? (losesKeys ? 'update' : 'no key update') : undefined,
   )
 
   // `b` is the live row with the old key, and `a` the one with the new key.

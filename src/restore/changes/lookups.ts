@@ -52,11 +52,15 @@ export function createLookup(
 }
 
 /** Returns the name of a table for a statement that must not reach its inheritance children. */
-export const formatOnly = ({ name, isPartitioned }: TableInfo): string => (isPartitioned ? name : `only ${name}`)
+export const formatOnly = ({ name, isPartitioned, isHypertable }: TableInfo): string =>
+  isPartitioned || isHypertable ? name : `only ${name}`
 
 /** Returns the query for {@link FOUND_COLUMNS}, without a lock. */
-export const buildLookupSql = ({ table, alias, returned, buildJoin }: Lookup, probes: string): string =>
-  `select holdfast_id, ${alias}.tableoid, ${alias}.ctid, ${buildFieldsSql(returned, alias)} from ${formatOnly(table)} ${alias} ${buildJoin(probes)}`
+export function buildLookupSql({ table, alias, returned, lock, buildJoin }: Lookup, probes: string): string {
+  // The rows of a compressed chunk have no address. Only a row that may be written needs one.
+  const address = table.isHypertable && (lock ?? 'key share') === 'key share' ? `'(0,1)'::tid` : `${alias}.ctid`
+  return `select holdfast_id, ${alias}.tableoid, ${address}, ${buildFieldsSql(returned, alias)} from ${formatOnly(table)} ${alias} ${buildJoin(probes)}`
+}
 
 /** Returns a query that shows the probes as columns. A value stays text if its cast could run user-defined code. */
 function convertProbes(probes: string, columns: readonly ColumnType[]): string {

@@ -10,7 +10,7 @@ import { NO_ROW_SECURITY, runAsOwner } from '../../postgres/privileges/run-as-ow
 import { type TableRestoreSessions, transferRows } from '../../postgres/restore/restore-sessions.ts'
 import { type Client, queryColumn, queryRows, queryValue } from '../../postgres/restore/session-queries.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
-import { PARTS_WITH_USER_CODE_SQL } from '../tables/choose-strategy.ts'
+import { hasInheritance, PARTS_WITH_USER_CODE_SQL } from '../tables/choose-strategy.ts'
 import type { TableInfo } from '../tables/table-info.ts'
 import { CHANGE_COLUMNS } from './change-set.ts'
 import type { DecisionStep, RepairedTable } from './decide-changes.ts'
@@ -86,7 +86,7 @@ export function lookUpRemotely(sessions: TableRestoreSessions): LookUp {
   const copies = new Map<string, string>()
   return async (lookup) => {
     const { table, into, probes, columns } = lookup
-    const parts = await queryColumn(live, PARTS_WITH_USER_CODE_SQL, table.isPartitioned ? table.tree : [table.name])
+    const parts = await queryColumn(live, PARTS_WITH_USER_CODE_SQL, hasInheritance(table) ? [table.name] : table.tree)
     if (parts.length > 0) {
       if (!columns) return
       const name = copies.get(table.name) ?? (await copyLiveTable(sessions, table, parts))

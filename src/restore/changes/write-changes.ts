@@ -51,6 +51,8 @@ export async function writeChanges(live: Client, repair: StagedRepair, mode: Wri
       revokes.push(...(await grantTemporarySchemaAccess(live, step.table.bareOwner, [step.table.name], ['usage'])))
   await runSteps(live, steps, lookUpLocally(live, isSuperuser))
 
+  const notes = await writeDecidedRows(live, { ...repair, tables: included }, mode)
+
   const tables: CopiedTable[] = []
   const warnings: Warning[] = []
   const conflicts: SampleRows[] = []
@@ -68,31 +70,32 @@ export async function writeChanges(live: Client, repair: StagedRepair, mode: Wri
     if (reasons) conflicts.push(...(await listConflicts(live, table, repair.dir)))
   }
   warnings.push(...toWarnings('restored-differently', ...repair.partitionChanges.map(({ description }) => description)))
+  return { tables, warnings, notes, conflicts, revokes }
+}
 
-  // The changes include what the triggers did during the mistake. If firing them would do that twice, they stay off.
-  const notes: string[] = []
-  const { names } = findLiveTriggers(included.map(({ existing }) => existing))
+/** Writes the rows with triggers, unless those would repeat an effect that the changes include. Returns a note then. */
+async function writeDecidedRows(live: Client, repair: StagedRepair, mode: WriteMode): Promise<string[]> {
+  const { tables, hasAllEffects } = repair
+  const { names } = findLiveTriggers(tables.map(({ existing }) => existing))
   const writeWithoutTriggers = async (reason: string) => {
-    await writeAndCheck(live, { ...repair, tables: included }, tables, withoutTriggers(mode))
-    notes.push(`These triggers did not fire, because ${reason}: ${names.join(', ')}`)
+    await writeAndCheck(live, repair, withoutTriggers(mode))
+    return [`These triggers did not fire, because ${reason}: ${names.join(', ')}`]
   }
-  if (mode.triggers && hasBypassedTriggers(included, repair.hasAllEffects)) {
-    await writeWithoutTriggers('TRUNCATE or DROP did not fire them either')
-    return { tables, warnings, notes, conflicts, revokes }
-  }
+  if (mode.triggers && hasBypassedTriggers(tables, hasAllEffects))
+    return writeWithoutTriggers('TRUNCATE or DROP did not fire them either')
+
   await live.query('savepoint triggers')
   try {
-    await writeAndCheck(live, { ...repair, tables: included }, tables, mode)
+    await writeAndCheck(live, repair, mode)
+    return []
   } catch (error) {
     const isRefusedRow = error instanceof pg.DatabaseError && /^2[37]/.test(error.code ?? '')
     const mayBeTrigger = mode.triggers && names.length > 0 && (isRefusedRow || hasErrorCode(error, 'SOURCE_UNFIT'))
     if (!mayBeTrigger) throw error
-    if (!repair.hasAllEffects) throw blameTriggers(error, included)
+    if (!hasAllEffects) throw blameTriggers(error, tables)
     await live.query('rollback to triggers')
-    await writeWithoutTriggers('the repair includes their effects')
+    return writeWithoutTriggers('the repair includes their effects')
   }
-  await live.query('release triggers')
-  return { tables, warnings, notes, conflicts, revokes }
 }
 
 /** The guards have checked the unique values, so a duplicate probably comes from a trigger. */
@@ -111,7 +114,7 @@ const withoutTriggers = ({ isSuperuser }: WriteMode): WriteMode => ({
   altersTriggers: !isSuperuser,
 })
 
-async function writeAndCheck(live: Client, repair: StagedRepair, results: readonly CopiedTable[], mode: WriteMode) {
+async function writeAndCheck(live: Client, repair: StagedRepair, mode: WriteMode) {
   const { tables, partitionChanges } = repair
   const triggers = findLiveTriggers(tables.map(({ existing }) => existing))
   const write = partitionChanges.reduce(
@@ -121,11 +124,14 @@ async function writeAndCheck(live: Client, repair: StagedRepair, results: readon
   await write()
 
   // An update that moves a row to another partition counts as an insert.
-  const filled = results.flatMap(({ target, rows, rowChanges }) =>
-    (rowChanges?.returned ?? rows) > 0 ? { target, rows } : [],
-  )
-  filled.push(...repair.lostTables.map((target) => ({ target, rows: 0 })))
-  if (mode.triggers && triggers.names.length > 0) await requireNoRelatedInserts(live, filled, triggers)
+  if (mode.triggers && triggers.names.length > 0) {
+    const filled = repair.lostTables.map((target) => ({ target, rows: 0 }))
+    for (const table of tables) {
+      const { returned, reverted } = (await countDecisions(live, table)).rowChanges
+      if (returned > 0) filled.unshift({ target: table.existing.name, rows: returned + reverted })
+    }
+    await requireNoRelatedInserts(live, filled, triggers)
+  }
 
   // Only a trigger, or the action of a foreign key, can change a row after it was written.
   const hasActions = tables.some(({ changes, children }) => children.length > 0 && isDestructive(changes))

@@ -92,7 +92,7 @@ function buildWriteSql({ table, action }: Write): string {
 
 /**
  * Returns the steps that compare the written rows with their targets. A trigger may have changed them, for example by
- * counting the rows that returned.
+ * counting the rows that returned. The steps can add conflicts to `table.decided`.
  *
  * @returns In `correction`, a table whose `decided` rows have the action `update` if a value must be set again, and
  *   `insert` if the row is missing. {@link buildWriteStatements} writes only the former.
@@ -101,19 +101,25 @@ export function buildCheckSteps(table: RepairedTable): { steps: DecisionStep[]; 
   const { changes } = table
   const decided = nameTempTable()
 
-  // A value that was already back counts too, because a trigger would move it again.
   const isKept = changes.key.length > 0 ? 's.is_done and s.is_selected and s.target = s.current' : 'false'
   const written = `select * from ${table.decided} s where s.action in ('insert', 'update') or ${isKept}`
   const { lookup, identify } = lookUpRows(table, `select s.target from (${written}) s`)
+  const rows = `(${written}) s left join (select distinct on (id) * from ${lookup.into}) f on f.id = ${identify('s.target')}`
   const values = listPositions(changes, changes.columns).map(
     (at) =>
-      `case when s.after is null or s.before[${at}] is distinct from s.after[${at}] and s.target[${at}] is not distinct from s.before[${at}]
-        then s.target[${at}] else f.fields[${at}] end`,
+      `case when s.after is null or s.target[${at}] is distinct from s.current[${at}] then s.target[${at}] else f.fields[${at}] end`,
   )
-  const compared = `select s.id, f.relation, f.address, f.fields as current, array[${values.join(', ')}]::text[] as target
-    from (${written}) s left join (select distinct on (id) * from ${lookup.into}) f on f.id = ${identify('s.target')}`
+  const compared = `select s.id, f.relation, f.address, f.fields as current, array[${values.join(', ')}]::text[] as target from ${rows}`
+
+  // If a counter had its old value already, nobody knows whether it was repaired by hand, or has counted other rows.
+  const moves = listPositions(changes, changes.changed).map(
+    (at) => `s.before[${at}] is distinct from s.after[${at}] and s.current[${at}] is not distinct from s.before[${at}]
+      and f.fields[${at}] is distinct from s.before[${at}]`,
+  )
   const steps = [
     lookup,
+    `update ${table.decided} set conflict = 'recounted' where conflict is null
+      and id in (select s.id from ${rows} where s.after is not null and (${moves.join(' or ') || 'false'}))`,
     `create table ${decided} as select *, case when address is null then 'insert' else 'update' end as action
       from (${compared}) c where address is null or target <> current`,
     `analyze ${decided}`,

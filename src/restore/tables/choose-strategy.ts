@@ -85,7 +85,8 @@ export async function isLiveTableEmpty(live: Client, { name }: TableInfo): Promi
 }
 
 /** Returns true if a table has children that PostgreSQL does not route inserted rows to. */
-export const hasInheritance = ({ tree, isPartitioned }: TableInfo): boolean => tree.length > 1 && !isPartitioned
+export const hasInheritance = ({ tree, isPartitioned, isHypertable }: TableInfo): boolean =>
+  tree.length > 1 && !isPartitioned && !isHypertable
 
 /** Returns the reason why the values of these restored columns cannot be written to the live table, if there is one. */
 export function findMergeProblem({ columns }: Pick<TableInfo, 'columns'>, existing: TableInfo): string | undefined {

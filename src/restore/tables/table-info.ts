@@ -12,6 +12,8 @@ export interface TableInfo {
   bareName: string
   bareOwner: string
   isPartitioned: boolean
+  /** True for a hypertable of TimescaleDB. Its keys cover its inheritance children, and it routes rows to them. */
+  isHypertable: boolean
   /** True if row-level security also applies to the owner. */
   forcesPolicies: boolean
   /**
@@ -115,18 +117,23 @@ export const listRowIdentity = ({ keys, columns }: TableInfo): string[] =>
 export const pickColumns = ({ columns }: TableInfo, names: readonly string[]): TableColumn[] =>
   names.flatMap((name) => columns.find((column) => unquoteKeywords(column.name) === unquoteKeywords(name)) ?? [])
 
+/** Does not read the catalog of TimescaleDB, because that may not exist. */
+const IS_HYPERTABLE_SQL = `coalesce((select bool_and(exists (select from pg_depend d join pg_extension e on e.oid = d.refobjid
+    where (d.classid, d.objid, d.deptype, e.extname) = ('pg_namespace'::regclass, chunk.relnamespace, 'e', 'timescaledb')))
+  from pg_inherits h join pg_class chunk on chunk.oid = h.inhrelid where h.inhparent = c.oid), false)`
+
 /**
- * Query for the unique keys of a table that INSERT … ON CONFLICT can use to match restored rows with live rows.
+ * Query for the unique keys of a table by which the rows of a dump are matched with live rows.
  *
  * Excludes partial keys, expression keys, and keys that allow duplicate NULLs, as a NOT VALID not-null constraint does.
- * Returns no keys if the table has a deferrable key, which ON CONFLICT rejects, or non-partition child tables, whose
+ * Returns no keys if the table has a deferrable key, or non-partition child tables, whose
  * rows the keys do not cover.
  */
 const MERGE_KEYS_SQL = `select array_agg(quote_ident(a.attname) order by a.attname::text) as columns
   from pg_index i join pg_attribute a on a.attrelid = c.oid and a.attnum = any ((i.indkey::int2[])[0:i.indnkeyatts - 1])
   where i.indrelid = c.oid and i.indisunique and i.indisvalid and i.indpred is null and i.indexprs is null
     and not exists (select from pg_index d where d.indrelid = c.oid and not d.indimmediate)
-    and (c.relkind = 'p' or not exists (select from pg_inherits h where h.inhparent = c.oid))
+    and (c.relkind = 'p' or not exists (select from pg_inherits h where h.inhparent = c.oid) or ${IS_HYPERTABLE_SQL})
   group by i.indexrelid, i.indisprimary, to_jsonb(i) ->> 'indnullsnotdistinct'
   having bool_and(a.attnotnull and not exists (select from pg_constraint k
     where (k.conrelid, k.contype, k.conkey[1]) = (a.attrelid, 'n', a.attnum) and not k.convalidated))
@@ -144,7 +151,8 @@ const TABLE_INFO_SQL = `with recursive tree (oid) as (
     select $1::regclass::oid union select h.inhrelid from tree join pg_inherits h on h.inhparent = tree.oid
   )
   select c.oid::regclass::text as name, c.relnamespace::regnamespace::text as schema, c.relname as "bareName",
-    pg_get_userbyid(c.relowner) as "bareOwner", c.relkind = 'p' as "isPartitioned", c.relrowsecurity and c.relforcerowsecurity as "forcesPolicies",
+    pg_get_userbyid(c.relowner) as "bareOwner", c.relkind = 'p' as "isPartitioned", ${IS_HYPERTABLE_SQL} as "isHypertable",
+    c.relrowsecurity and c.relforcerowsecurity as "forcesPolicies",
     exists (select from pg_trigger t where t.tgrelid in (table tree) and t.tgenabled in ('A', 'R') and t.tgtype & $2::int <> 0) as "hasReplicaTriggers",
     exists (select from pg_inherits h join pg_partitioned_table p on p.partrelid = h.inhparent where h.inhrelid = c.oid and (p.partdefid <> 0
       or exists (select from pg_constraint k where k.contype = 'f' and p.partrelid in (k.conrelid, k.confrelid)))) as "attachBlocksOthers",
