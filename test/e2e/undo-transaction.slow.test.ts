@@ -122,6 +122,27 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     expect(await repair('newcomer')).toContain('created public.newcomer with 100 rows')
   })
 
+  it('recreates the dependent objects of a dropped table, and warns only of other dropped objects', async () => {
+    await sql(
+      `${create('rates')}; create view low_rates as select id from rates; create view lowest_rates as table low_rates;
+       create function rate_of(text, rates) returns int language sql as 'select 1';
+       create table "order" (rate int references rates); create policy known on "order" using (rate in (table low_rates))`,
+      'drop table rates cascade',
+    )
+    const found = await preview('rates')
+    expect([found.code, found.text]).toEqual([0, expect.not.stringContaining('does not undo')])
+    expect(await confirmRepair(site, found)).toContain('public.lowest_rates')
+    expect(await count('lowest_rates')).toBe(100)
+
+    await sql('create view unrelated as select 1', 'drop table rates cascade; drop view unrelated')
+    const second = await preview('rates')
+    expect([second.code, second.text]).toEqual([
+      3,
+      expect.stringMatching(/definitions: the dropped view public.unrelated$/m),
+    ])
+    await site.cli('instance', 'discard', 'orders', second.instance)
+  })
+
   it('searches for a new table whose name resembles a dumped one, and refuses a typo only then', async () => {
     await sql(create('clicks_2'), create('clicks_3'), 'delete from clicks_2 where id <= 40', 'drop table clicks_3')
     expect(await repair('clicks_2')).toContain('inserted 40 missing rows')

@@ -15,10 +15,12 @@ import { type Client, queryColumn } from '../../postgres/restore/session-queries
 import { copyIntoRestored } from '../../postgres/restore/write-restored.ts'
 import { findMergeProblem } from '../tables/choose-strategy.ts'
 import { matchCondition } from '../tables/condition.ts'
+import { listDependentObjects } from '../tables/find-dependents.ts'
 import { listOutgoingKeys } from '../tables/related-tables.ts'
 import { resolveRevertedColumns } from '../tables/revert.ts'
 import { createTempTable, saveRows } from '../tables/row-files.ts'
 import { findTable, pickColumns, type TableInfo } from '../tables/table-info.ts'
+import { describeDrop } from '../undo/changed-definitions.ts'
 import type { CapturedChanges, CapturedTable } from './captured-changes.ts'
 import {
   type ChangeSet,
@@ -66,11 +68,6 @@ export async function prepareChanges(request: ChangeRequest, captured: CapturedC
   const changed: NonNullable<UndoneTransaction['changed']> = []
   const tables: TableChanges[] = []
   const warnings = captured.warnings.filter(isRemainder)
-  if (!isPartial && captured.definitions.length > 0)
-    warnings.push({
-      id: 'not-restored',
-      message: `a repair does not undo these changes of definitions: ${formatShortList(captured.definitions)}`,
-    })
   const loads: { table: TableChanges; path: string }[] = []
 
   const named = await withRestoredSession(request.restored, signal, async (restored) => {
@@ -85,6 +82,16 @@ export async function prepareChanges(request: ChangeRequest, captured: CapturedC
     for (const [index, { changed: columns }] of whole.entries())
       if (columns.length > 0) changed.push({ table: entries[index]?.captured.name ?? '', columns })
     if (isPartial) await narrowChanges(restored, request, entries)
+
+    // The copy-back of a missing table recreates its dependent objects, or else warns of them itself.
+    const missing = await listMissingTables(request, entries)
+    const dependents = missing.length > 0 ? (await listDependentObjects(restored, missing)).map(describeDrop) : []
+    const definitions = captured.definitions.filter((phrase) => !dependents.includes(phrase))
+    if (!isPartial && definitions.length > 0)
+      warnings.push({
+        id: 'not-restored',
+        message: `a repair does not undo these changes of definitions: ${formatShortList(definitions)}`,
+      })
 
     const unmergeable = await listUnmergeable(request, entries)
     for (const [index, entry] of entries.entries()) {
@@ -256,6 +263,19 @@ function listNeededParents(entry: Entry, entries: readonly Entry[], isPartial: b
         : [],
     ),
   )
+}
+
+/** Lists the dropped tables that the live database still lacks, with their partitions. None if it is unreachable. */
+async function listMissingTables({ live, signal }: ChangeRequest, entries: readonly Entry[]): Promise<string[]> {
+  const dropped = entries.filter(({ captured }) => captured.ddl === 'dropped')
+  if (dropped.length === 0) return []
+  const check = async (client: Client) =>
+    (
+      await Array.fromAsync(dropped, async ({ table }) => ((await findTable(client, table.name)) ? [] : table.tree))
+    ).flat()
+  return live()
+    .then((connection) => withLiveSession(connection, signal, check))
+    .catch(() => [])
 }
 
 /** Lists the tables whose live definition cannot take the old rows, or has other partitions. None if it is unreachable. */

@@ -4,7 +4,7 @@
  */
 import type { LostDependents } from '../../contract/results.ts'
 import { doubleQuote } from '../../core/shell.ts'
-import { queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
+import { type Client, queryColumn, queryRows } from '../../postgres/restore/session-queries.ts'
 import type { TocEntry } from '../../postgres/backup/dump-toc.ts'
 import { quoteIdentifier } from '../../postgres/sql/quote.ts'
 import { dumpSchema, type SchemaDumpOptions } from './ddl.ts'
@@ -96,6 +96,10 @@ export interface Dependent extends CatalogObject, ObjectPrivileges {
   /** Empty if the object exists and only lacks its `completion`, or if it cannot be recreated, such as a column. */
   statements: string[]
 }
+
+/** Lists the objects that dropping `tables` with CASCADE would remove, as `pg_identify_object` names them. */
+export const listDependentObjects = (client: Client, tables: readonly string[]) =>
+  queryRows<Pick<CatalogObject, 'type' | 'identity' | 'table'>>(client, DEPENDENTS_SQL, tables, false)
 
 /**
  * Returns the objects that depend on `tables` in the restored instance and that the live database lacks, in dependency

@@ -59,6 +59,13 @@ const isRelation = ({ kind }: Definition): boolean => RELATION_KINDS.includes(ki
 const listRelationNames = (definitions: readonly Definition[]) =>
   new Map(definitions.filter(isRelation).map(({ table, name }) => [table, unquoteKeywords(name)]))
 
+/** Returns the phrase that `DefinitionChanges` lists for the drop of an object that `pg_identify_object` has named. */
+export function describeDrop({ type, identity, table }: { type: string; identity: string; table: string | null }) {
+  if (table !== null && identity.endsWith(` on ${table}`))
+    return `the dropped ${type.replace('table ', '')} ${identity.slice(0, -` on ${table}`.length)} of ${unquoteKeywords(table)}`
+  return `the dropped ${type} ${RELATION_KINDS.includes(type) ? unquoteKeywords(identity) : identity.replaceAll('pg_catalog.', '')}`
+}
+
 /** An object with its digests before the first change and after the last. `owner` is the label of its table or view. */
 type NetChange = { kind: string; owner?: string; before?: string; after?: string }
 
