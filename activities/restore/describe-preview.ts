@@ -178,7 +178,7 @@ export function describeCopyBackPreview(
   }
   const action = `Copy ${subject} from ${input.instance} into the live database of ${input.source}`
   const scope = undo
-    ? `${describeCandidate(undo)}. The changes of other transactions stay.`
+    ? `The copy-back undoes this mistake, and keeps the changes of other transactions. ${describeCandidate(undo)}.`
     : `Rows that were written after ${dataTime ?? 'the backup'} and deleted since are not in the backup, and stay lost. Their number is unknown.`
   if (!fingerprint)
     return {
