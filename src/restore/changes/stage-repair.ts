@@ -86,7 +86,7 @@ export async function planRepair(sessions: TableRestoreSessions, request: Repair
     relatedTables: related.length > 0 ? related.map(({ name }) => name) : undefined,
     notes:
       leftOut.length > 0
-        ? [`Left out, and still as the mistake left them: ${formatShortList(leftOut.map(({ name }) => name))}`]
+        ? [`Left out of this copy-back: ${formatShortList(leftOut.map(({ name }) => name))}`]
         : undefined,
   }
   const repair: StagedRepair = {
