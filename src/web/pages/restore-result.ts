@@ -63,7 +63,8 @@ function renderPreview(report: InstanceReport, input: RunInput, samples: RunDesc
   const [first] = tables.filter(hasPreview)
   if (!first) return tables.length > 0 && notes.length > 0 ? notice('info', undefined, paragraphs(notes)) : ''
   const remarks = listPreviewRemarks(tables)
-  const history = html`<p><a href="${tableHistoryUrl(source, first.name)}">Choose another ${undo ? 'transaction' : 'backup'} of ${first.name}</a></p>`
+  const searched = tables.find(({ name }) => name === undo?.table) ?? first
+  const history = html`<p><a href="${tableHistoryUrl(source, searched.name)}">Choose another ${undo ? 'transaction' : 'backup'} of ${searched.name}</a></p>`
   return [
     undo ? notice('info', undefined, html`<p><b>${describeCandidate(undo)}.</b></p>`) : '',
     panel('What a copy-back changes', renderTextTable('Rows', tabulatePreview(tables, report))),
