@@ -235,7 +235,9 @@ const renderScriptDownload = (workflowId: string, { person }: FormContext): stri
 function renderCopyBackResult(result: CopyBackResult, input: RunInput, context: FormContext): string {
   const { source, instance, relatedTables, dependents } = result
   const hidden = buildCopyBackInput(result, input)
-  const sections = describeUnknownRows(result).map((sentence) => notice('info', undefined, paragraphs([sentence])))
+  const sections = [...(result.notes ?? []), ...describeUnknownRows(result)].map((sentence) =>
+    notice('info', undefined, paragraphs([sentence])),
+  )
   if (relatedTables) {
     const form = startForm(context, 'copyBack', 'Copy back these tables too', {
       ...hidden,

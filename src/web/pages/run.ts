@@ -114,7 +114,7 @@ const ENDINGS: Record<string, readonly [phrase: string, label: string]> = {
   REJECTED: ['was rejected', 'Rejected'],
 }
 
-function describeState({ status, result, view, failure }: RunDescription): {
+function describeState({ type, status, result, view, failure }: RunDescription): {
   phrase: string
   status: readonly [Tone, string]
 } {
@@ -135,7 +135,7 @@ function describeState({ status, result, view, failure }: RunDescription): {
     return { phrase: 'finished, but is incomplete', status: OUTCOME_BADGES.degraded }
   if ((result as { scriptPath?: string } | undefined)?.scriptPath)
     return { phrase: 'was written as SQL', status: ['warn', 'Live database unchanged'] }
-  if (listTablesToCopyBack((result as Partial<RestoreReport> | undefined)?.tables).length > 0)
+  if (type !== 'copyBack' && listTablesToCopyBack((result as Partial<RestoreReport> | undefined)?.tables).length > 0)
     return { phrase: 'is ready to be copied back', status: ['warn', 'Live database unchanged'] }
   return { phrase: 'has succeeded', status: OUTCOME_BADGES.success }
 }

@@ -96,6 +96,17 @@ it('reports neither success nor a data loss for a table that is not copied back 
 
 const hideFolded = (page: string) => page.replace(/<details>.*?<\/details>/gs, '')
 
+it('reports a finished undo as a success, and does not fold the tables that it left out', () => {
+  const rowChanges = { returned: 0, reverted: 0, removed: 2, conflicts: 0 }
+  const tables = [{ name: 'public.posts', target: 'public.posts', method: 'undo', rows: 0, rowChanges }]
+  const notes = ['This copy-back left out public.pictures']
+  const result = { source: 'orders', instance: 'restore-1', tables, notes, warnings: [], outcome: 'succeeded' }
+  const page = render({ type: 'copyBack', status: 'COMPLETED', endedAt: AT, input: { source: 'orders' }, result })
+  expect(page).toContain('Copy-back of orders has succeeded')
+  expect(page).not.toContain('Live database unchanged')
+  expect(hideFolded(page)).toContain('left out public.pictures')
+})
+
 it('folds the routine facts of a confirmation, and never its warnings or its loss', () => {
   const full = {
     ...decision,
