@@ -44,6 +44,8 @@ export interface UndoCandidate extends ChangeCounts {
   table?: string
   /** True if `ddl` concerns only some partitions of the searched table. */
   isPartition?: true
+  /** Bursts of other shapes that ran at the same time as this burst, or next to it, and may be of the same script. */
+  companions?: UndoCandidate[]
   /** True if a burst has continued up to the end of the WAL. */
   isRunning?: true
   /** True if a burst may include routine transactions of the same shape, or lack a last batch that looks like one. */

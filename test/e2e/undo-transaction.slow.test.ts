@@ -202,6 +202,17 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
     expect(await count('queue')).toBe(100)
   })
 
+  it('prints one command for the statements of a script that commits each of them', async () => {
+    await sql(`${create('articles')}; create table tags (article int)`)
+    await sql(`do $$ begin for n in 1..20 loop
+      update articles set note = 'wrong' where id = n; commit; insert into tags values (n); commit; end loop; end $$`)
+    const { text, instance } = await preview('articles')
+    await site.cli('instance', 'discard', 'orders', instance)
+    const [, command = ''] = /To undo all of them together: holdfast (.*)/.exec(text) ?? []
+    const { stdout, stderr } = await site.cli(...command.split(' '))
+    expect(stdout, text + stderr).toMatch(/^public.articles +0 +20 +0 +0\npublic.tags \(left out\)/m)
+  })
+
   it('removes a bad import only after a confirmation and a safety backup, also with --yes', async () => {
     await sql(`${create('products')}; create table product_log (note text)`)
     await sql(`delete from products; ${fill('products', 101, 190)}; insert into product_log values ('import')`)

@@ -32,6 +32,11 @@ describe('without later changes, the preview is exact and all rows end as they w
       PRODUCTS,
       `delete from products; insert into products (sku, price) values ('sku1', 0), ('sku2', 0), ('other', 0)`,
     ],
+    'an import that also changes counters, and fills a table without a foreign key': [
+      `${BLOG + COUNTERS} create table pictures (post int)`,
+      `${POSTS} insert into pictures select id from posts`,
+      { tables: ['posts'] },
+    ],
     'an import with the same IDs': [
       PRODUCTS,
       `delete from products; insert into products overriding system value values (1, 'sku1', 0), (2, 'sku2', 0)`,

@@ -21,6 +21,7 @@ import { resolveRevertedColumns } from '../tables/revert.ts'
 import { createTempTable, saveRows } from '../tables/row-files.ts'
 import { findTable, pickColumns, type TableInfo } from '../tables/table-info.ts'
 import { describeDrop } from '../undo/changed-definitions.ts'
+import { IMPORT_FACTOR } from '../undo/searched-tables.ts'
 import type { CapturedChanges, CapturedTable } from './captured-changes.ts'
 import {
   type ChangeSet,
@@ -301,8 +302,15 @@ function markTables(entries: readonly Entry[], tables: readonly TableChanges[]):
   const touched = entries.filter((entry) => !getChanges(entry).isUntouched)
   const hasOnlyInserts = ({ counts, ddl }: TableChanges) => !ddl && counts.deleted + counts.updated === 0
 
+  // An import may also update counters. Its other tables need no foreign key, like those of a polymorphic association.
+  const sum = (kind: keyof TableChanges['counts']) => tables.reduce((rows, { counts }) => rows + counts[kind], 0)
+  const requested = touched.filter(({ isNamed }) => isNamed)
+  const isImport =
+    requested.length > 0
+      ? requested.every((entry) => hasOnlyInserts(getChanges(entry)))
+      : sum('deleted') === 0 && sum('updated') * IMPORT_FACTOR < sum('inserted')
+
   // Rows that refer to removed rows must go with them.
-  const isImport = touched.every((entry) => hasOnlyInserts(getChanges(entry)))
   const losesRows = (entry: Entry) => getChanges(entry).counts.inserted > 0 && !getChanges(entry).isLeftOut
   for (const entry of touched) {
     const isNeeded =

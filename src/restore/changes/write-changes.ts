@@ -11,7 +11,7 @@ import { insertOutsideDefaults, type PartitionChanges } from '../tables/changed-
 import { changedRowsError, disableTriggers, findLiveTriggers, requireNoRelatedInserts } from '../tables/triggers.ts'
 import { isDestructive } from './change-set.ts'
 import { countDecisions, listConflicts } from './conflicts.ts'
-import { buildDecisionSteps, type RepairedTable } from './decide-changes.ts'
+import { buildDecisionSteps, findSide, type RepairedTable } from './decide-changes.ts'
 import { lookUpLocally, runSteps } from './run-decisions.ts'
 import { buildCheckSteps, buildWriteStatements, hasBypassedTriggers } from './write-statements.ts'
 
@@ -66,8 +66,14 @@ export async function writeChanges(live: Client, repair: StagedRepair, mode: Wri
       rows,
       ...(table.changes.from ? { method: 'merge' } : { method: 'undo', rowChanges }),
     })
-    warnings.push(...toWarnings('conflicts', reasons && `${name} has conflicts, which stay as they are (${reasons})`))
-    if (reasons) conflicts.push(...(await listConflicts(live, table, repair.dir)))
+    if (!reasons) continue
+
+    // A parent gets its old counter back, as if all its children were repaired.
+    const parents = new Set(table.parents.flatMap(({ other }) => findSide(included, other) ?? []))
+    const counters = [...parents].flatMap(({ existing, changes }) => (changes.changed.length > 0 ? existing.name : []))
+    const advice = counters.length > 0 ? `. If ${counters.join(', ')} counts these rows, check its counters` : ''
+    warnings.push({ id: 'conflicts', message: `${name} has conflicts, which stay as they are (${reasons})${advice}` })
+    conflicts.push(...(await listConflicts(live, table, repair.dir)))
   }
   warnings.push(...toWarnings('restored-differently', ...repair.partitionChanges.map(({ description }) => description)))
   return { tables, warnings, notes, conflicts, revokes }

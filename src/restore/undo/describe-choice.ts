@@ -65,16 +65,32 @@ function describeOthers(
   ]
 }
 
+/** Returns the command that undoes several candidates together, in all their tables. */
+const formatJointCommand = ({ source }: MistakeQuery, candidates: readonly UndoCandidate[]): string =>
+  formatUndoCommand({ source }, { undo: candidates.flatMap(({ undo }) => undo) })
+
+function describeCompanions(query: MistakeQuery, chosen: UndoCandidate): string[] {
+  const { companions } = chosen
+  if (!companions) return []
+  return [
+    'These bursts ran at about the same time, and stay. They may be other statements of the same script:',
+    ...companions.map((other) => `  ${describeCandidate(other)}`),
+    `To undo all of them together: ${formatJointCommand(query, [chosen, ...companions])}`,
+  ]
+}
+
 const describeSkipped = (skipped: readonly UndoneTransaction[]): string[] =>
   skipped.map((candidate) => `${describeCandidate(candidate)}, but none of that matches the request and is still lost`)
 
 /** Shows when the small transactions ran, if together they have deleted more than `rows`. */
 function describeLoop({ revert }: MistakeQuery, { search, proposed }: MistakeSearch, rows: number): string[] {
-  const known = search.candidates.filter((candidate) => candidate.undoneBy || proposed.includes(candidate))
+  const known = search.candidates.filter(
+    (candidate) => candidate.undoneBy || candidate.isRepair || proposed.includes(candidate),
+  )
   const rest = known.reduce((sum, { deleted }) => sum - deleted, search.totals.deleted)
   if (revert || rest <= rows) return []
   // The minutes lack the undone transactions already.
-  const open = proposed.filter(({ undoneBy }) => !undoneBy)
+  const open = known.filter(({ undoneBy }) => !undoneBy)
   return [
     `Transactions that do not stand out deleted ${formatRowCount(rest)} in all. If they were the mistake, add --undo with their range of times, as FIRST..LAST:`,
     ...describeMinutes(omitFromMinutes(search, open)),
@@ -100,6 +116,7 @@ export function describeChoice(
     ({ lsn, undoneBy }) => lsn !== chosen.lsn && undoneBy?.some(({ at }) => at > chosen.time),
   )
   return [
+    ...describeCompanions(query, chosen),
     ...describeSkipped(skipped),
     ...(undone ? [`${describeCandidate(undone)}. That is undone already: check that this one was a mistake too`] : []),
     ...describeOthers(query, found, [chosen, ...skipped], chosen),
@@ -142,7 +159,10 @@ export function requireNamed(query: MistakeQuery, { named, search }: MistakeSear
   if (named?.kind === 'ambiguous')
     throw errors.inputInvalid(
       [`The range ${object} has transactions of several shapes:`, ...listWithCommands(query, named.choices)].join('\n'),
-      { object, next: 'run the command of the mistake. To undo several together, repeat --undo' },
+      {
+        object,
+        next: `run the command of the mistake. To undo all of these together: ${formatJointCommand(query, named.choices)}`,
+      },
     )
   if (named?.kind === 'overlapping')
     throw errors.inputInvalid(`The range ${object} overlaps another value of --undo`, {

@@ -175,3 +175,16 @@ function markOpenEnds(burst: Burst, { from, to, isComplete }: SearchedPeriod): B
     isPartial: (!isComplete && all.first.time - from <= getPatience(all)) || undefined,
   }
 }
+
+/** The longest pause between two parts of one script, and the most parts that are listed. */
+const COMPANIONS = { gapMs: 1000, count: 3 }
+
+/** Lists the bursts of other shapes that overlap or adjoin a burst. A script that commits each statement has several. */
+export function listCompanions(burst: Burst, all: readonly Burst[]): Burst[] {
+  const own = burst.groups.reduce(mergeGroups)
+  const isNear = ({ shape, first, last }: TransactionGroup) =>
+    shape !== own.shape &&
+    first.time <= own.last.time + COMPANIONS.gapMs &&
+    own.first.time <= last.time + COMPANIONS.gapMs
+  return all.filter(({ groups }) => isNear(groups.reduce(mergeGroups))).slice(0, COMPANIONS.count)
+}

@@ -6,7 +6,7 @@ import type { DriverContext } from '../../core/progress.ts'
 import type { Repair } from '../../core/records/repair.ts'
 import { parseLsn, segmentNumberAt } from '../../core/wal/lsns.ts'
 import type { WalRecordReader } from '../../driver-kit/capabilities.ts'
-import { type Burst, BurstFinder } from './find-bursts.ts'
+import { type Burst, BurstFinder, listCompanions } from './find-bursts.ts'
 import { NamedTransactions } from './named-transactions.ts'
 import { isRepairTransaction } from './propose-candidates.ts'
 import { MANAGERS, TransactionReader, type WalTransaction } from './read-transactions.ts'
@@ -295,7 +295,12 @@ function createTally(query: CandidateQuery) {
       limits: [...range.limits, ...drops],
       candidates: largest
         .list()
-        .map((burst) => toCandidate(burst))
+        .map((burst) => {
+          const companions = found.includes(burst)
+            ? listCompanions(burst, found).map((other) => toCandidate(other))
+            : []
+          return { ...toCandidate(burst), ...(companions.length > 0 && { companions }) }
+        })
         .sort(compareLsns),
       minutes: busiest.sort((a, b) => a.minute.localeCompare(b.minute)),
     }

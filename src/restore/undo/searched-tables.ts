@@ -48,7 +48,7 @@ interface TablePart {
 }
 
 /** An import may also update a few rows, such as counters. It has this many times as many inserts. */
-const IMPORT_FACTOR = 10
+export const IMPORT_FACTOR = 10
 
 const createCounts = (): ChangeCounts => ({ deleted: 0, updated: 0, inserted: 0 })
 
