@@ -13,8 +13,8 @@ import { toErrorCode, tolerate, workflowFailure } from './lib/failure.ts'
 
 /**
  * Copies tables from a restored instance into the live database. Runs on the instance's host, and waits for the lock of
- * the source. A copy-back that only adds rows and tables waits for a confirmation only if `review` is set. One that
- * changes or removes live rows needs a confirmation, and takes a safety backup. A backup of the repaired data ends the
+ * the source. A copy-back that only adds rows and tables waits for a confirmation only if `review` is set. If it
+ * changes or removes live rows, it needs a confirmation, and takes a safety backup. A backup of the repaired data ends the
  * run. An instance that has nothing more to copy back is removed. With `sql`, it only writes the repair as a script.
  */
 export const copyBack = defineWorkflow('copyBack', {

@@ -124,7 +124,10 @@ export function createCopyBackActivities(services: Services) {
         const repaired = changed.length > 0 ? changed.map(({ target }) => target) : tables
         const { recoveryPoint, undo, where, undoneColumns, offeredTables = [] } = scope
         const isUndone =
-          where === undefined && offeredTables.every((name) => copied.tables.some((table) => table.name === name))
+          where === undefined &&
+          offeredTables.every((name) =>
+            copied.tables.some((table) => table.name === name && table.method !== 'new table'),
+          )
         const { walSource } = getTraits(getSourceConfig(services.config, source))
         const warnings = await recordRepair(services, source, {
           from: recoveryPoint,

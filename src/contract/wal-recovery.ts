@@ -137,8 +137,12 @@ export const formatChoiceCommand = (
   })
 
 /** Returns the note that the WAL has commits after the newest dump. `command` restores the last one. */
-export const describeNewerWal = ({ dumpTime, lastCommit }: { dumpTime: string; lastCommit: string }, command: string) =>
-  `The WAL is ${formatTimeSpan(dumpTime, lastCommit)} newer than the newest dump. To use it, choose a time before the mistake. Its last commit is: ${command}`
+export const describeNewerWal = (
+  source: string,
+  { dumpTime, lastCommit }: { dumpTime: string; lastCommit: string },
+  command: string,
+) =>
+  `The WAL is ${formatTimeSpan(dumpTime, lastCommit)} newer than the newest dump. To use it, choose a time before the mistake: holdfast point history ${source} lists its drops and deletions. Its last commit includes them, and is: ${command}`
 
 /** Returns the note that says why a restore takes the last commit by default. */
 export const describeDefaultReplay = (source: string, cause: 'dropped' | 'server-lost'): string =>

@@ -54,7 +54,7 @@ export type WarningId =
   | 'damaged-skipped'
   /** Rows, files or other objects of the backup were not restored. */
   | 'not-restored'
-  /** A repair has left rows alone, because somebody else has changed them or related rows. */
+  /** A repair has left rows alone, because other transactions have changed them or related rows. */
   | 'conflicts'
   /** An object was restored, but differs from the original or may not work. */
   | 'restored-differently'

@@ -230,11 +230,14 @@ describe('a table restore with streamed WAL', { timeout: 400_000 }, () => {
   })
 
   it('gives no row to the seeded parents of a schema that was dropped and created again', async () => {
-    const schema = `create schema app; create table app.team (id serial primary key, name text);
-      create table app.member (id serial primary key, team int references app.team)`
-    await sql(`${schema}; insert into app.team (name) select 'team ' || n from generate_series(1, 5) n;
+    const teamTable = 'create schema app; create table app.team (id serial primary key, name text)'
+    const memberTable = 'create table app.member (id serial primary key, team int references app.team)'
+    await sql(`${teamTable}; ${memberTable}; insert into app.team (name) select 'team ' || n from generate_series(1, 5) n;
       insert into app.member (team) select n % 5 + 1 from generate_series(1, 50) n`)
-    await sql('drop schema app cascade', schema, `insert into app.team (name) values ('demo'), ('demo'), ('demo')`)
+    await sql('drop schema app cascade', teamTable, `insert into app.team (name) values ('demo'), ('demo'), ('demo')`)
+    expect((await preview('app.member')).text).toContain('30 rows would refer to newer rows of app.team')
+
+    await sql(memberTable)
     const found = await preview('app.member')
     expect(found.text).toMatch(/^app.team +2 +0 +0 +3\napp.member +20 +0 +0 +30$/m)
     await confirmRepair(site, found, 3)

@@ -22,7 +22,21 @@ import { readSamples } from '../../src/restore/tables/sample-file.ts'
 import { findTable, listUserTables, type TableInfo } from '../../src/restore/tables/table-info.ts'
 import { cluster, copyBack, live, mistake, newReceipt, orderOf } from './copy-back.ts'
 
-/** A transaction of the mistake, or of somebody else. */
+/** The tables of a blog, eight posts for them, and a trigger that counts the posts in their parents. */
+export const BLOG = `create table users (id serial primary key, email varchar(20) unique, posts int default 0 check (posts >= 0));
+  create table topics (id int primary key, posts int default 0 check (posts >= 0));
+  create table posts (id serial primary key, author int references users on delete cascade, topic int references topics,
+    editor int references users on delete set null, at timestamptz default '2026-01-01Z');
+  insert into users (email) select 'user' || n from generate_series(1, 4) n; insert into topics values (1), (2);`
+export const POSTS =
+  'insert into posts (author, topic, editor) select n % 4 + 1, n % 2 + 1, 1 from generate_series(0, 7) n;'
+export const COUNTERS = `create function count_posts() returns trigger language plpgsql as $$ begin
+    update users set posts = posts + case tg_op when 'INSERT' then 1 else -1 end where id = coalesce(new.author, old.author);
+    update topics set posts = posts + case tg_op when 'INSERT' then 1 else -1 end where id = coalesce(new.topic, old.topic);
+    return null; end $$;
+  create trigger counter after insert or delete on posts for each row execute function count_posts();`
+
+/** A transaction of the mistake, or of another user. */
 type Step = string | { other: string }
 
 const signal = new AbortController().signal

@@ -8,23 +8,13 @@ import { type RepairScriptOptions, writeRepairScript } from '../../src/restore/c
 import { pathExists } from '../../src/util/filesystem/missing-files.ts'
 import { cluster, live, mistake, newReceipt, orderOf, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
-import { dumpRows, makeMistake } from '../support/undo-changes.ts'
+import { BLOG as BLOG_TABLES, COUNTERS, dumpRows, makeMistake, POSTS } from '../support/undo-changes.ts'
 
 useDatabases()
 beforeAll(() => cluster.query('alter role app login'))
 
 const AS_APP = 'grant create on schema public to app; set role app;'
-const BLOG = `${AS_APP} create table users (id serial primary key, email varchar(20) unique, posts int default 0 check (posts >= 0));
-  create table topics (id int primary key, posts int default 0 check (posts >= 0));
-  create table posts (id serial primary key, author int references users on delete cascade, topic int references topics,
-    editor int references users on delete set null, at timestamptz default '2026-01-01Z');
-  insert into users (email) select 'user' || n from generate_series(1, 4) n; insert into topics values (1), (2);`
-const POSTS = 'insert into posts (author, topic, editor) select n % 4 + 1, n % 2 + 1, 1 from generate_series(0, 7) n;'
-const COUNTERS = `create function count_posts() returns trigger language plpgsql as $$ begin
-    update users set posts = posts + case tg_op when 'INSERT' then 1 else -1 end where id = coalesce(new.author, old.author);
-    update topics set posts = posts + case tg_op when 'INSERT' then 1 else -1 end where id = coalesce(new.topic, old.topic);
-    return null; end $$;
-  create trigger counter after insert or delete on posts for each row execute function count_posts();`
+const BLOG = AS_APP + BLOG_TABLES
 const IMPORT = `insert into users select n, 'import' || n from generate_series(11, 14) n`
 const DELETE_USER = 'delete from users where id = 1'
 

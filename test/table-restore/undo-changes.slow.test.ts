@@ -2,21 +2,10 @@
 import { describe, expect, it, onTestFinished } from 'vitest'
 import { cluster, copyBack, live, mistake, previewNamedTables, useDatabases, values } from '../support/copy-back.ts'
 import { connect } from '../support/session.ts'
-import { dumpRows, makeMistake } from '../support/undo-changes.ts'
+import { BLOG, COUNTERS, dumpRows, makeMistake, POSTS } from '../support/undo-changes.ts'
 
 useDatabases()
 
-const BLOG = `create table users (id serial primary key, email varchar(20) unique, posts int default 0 check (posts >= 0));
-  create table topics (id int primary key, posts int default 0 check (posts >= 0));
-  create table posts (id serial primary key, author int references users on delete cascade, topic int references topics,
-    editor int references users on delete set null, at timestamptz default '2026-01-01Z');
-  insert into users (email) select 'user' || n from generate_series(1, 4) n; insert into topics values (1), (2);`
-const POSTS = 'insert into posts (author, topic, editor) select n % 4 + 1, n % 2 + 1, 1 from generate_series(0, 7) n;'
-const COUNTERS = `create function count_posts() returns trigger language plpgsql as $$ begin
-    update users set posts = posts + case tg_op when 'INSERT' then 1 else -1 end where id = coalesce(new.author, old.author);
-    update topics set posts = posts + case tg_op when 'INSERT' then 1 else -1 end where id = coalesce(new.topic, old.topic);
-    return null; end $$;
-  create trigger counter after insert or delete on posts for each row execute function count_posts();`
 const OWNED = `alter role app login; alter table users owner to app; alter table topics owner to app; alter table posts owner to app;`
 const PRODUCTS = `create table products (id int generated always as identity primary key, sku text unique, price numeric(6, 2),
     twice numeric generated always as (price * 2) stored);
@@ -204,6 +193,13 @@ it('gives no child to another row with the key of its parent, also if the parent
     `delete from users where id = 2; insert into users values (2, 'demo')`,
   )
   expect((await repair(['posts'])).counts).toEqual(['public.posts 0 0 0 2'])
+})
+
+it('removes a row once if a script has inserted it twice', async () => {
+  const insert = 'insert into topics values (3)'
+  const { repair } = await makeMistake(BLOG, [insert, { other: 'delete from topics where id = 3' }, insert])
+  await repair()
+  expect(await dumpRows('live')).toEqual(await dumpRows('copy'))
 })
 
 describe('the removal of inserted rows', () => {

@@ -143,7 +143,8 @@ async function chooseDefault({ run, request, host }: RestoreJob, now: string): P
   if (route.kind === 'dump') {
     const { newerWal } = route
     // A table restore has searched that WAL already.
-    const note = newerWal && !request.tables && describeNewerWal(newerWal, format({ time: newerWal.lastCommit }))
+    const note =
+      newerWal && !request.tables && describeNewerWal(source, newerWal, format({ time: newerWal.lastCommit }))
     if (note && !run.notes.includes(note)) run.notes.push(note)
     return undefined
   }

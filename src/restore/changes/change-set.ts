@@ -49,10 +49,10 @@ export interface TableChanges extends Pick<CapturedTable, 'name' | 'columns' | '
 /**
  * One row. `before` is null if the mistake inserted it, and `after` is null if the mistake deleted it.
  *
- * - `is_disputed`: somebody else has changed the row between two transactions of the mistake.
+ * - `is_disputed`: another transaction has changed the row between two transactions of the mistake.
  * - `is_replaced`: the mistake has deleted the row, and has inserted another with its key.
  * - `is_selected`: false for a row that is only listed because a selected row refers to it.
- * - The ranks tell equal rows of a table without a key apart. The row is the nth of those that the table has.
+ * - `before_rank`, `after_rank`: the position of the row among the equal rows of a table without a key, from 1.
  */
 export const CHANGE_COLUMNS = `id int8, before text[] collate "C", after text[] collate "C", before_rank int8, after_rank int8,
   is_disputed bool, is_replaced bool, is_selected bool`
@@ -142,7 +142,7 @@ function buildChainsSql(table: Layout, steps: string): string {
     from ${steps} s left join links l on l.id = s.id left join links n on n.previous = s.id`
 }
 
-/** Undoes the changes of each row from the last to the first. A value that somebody else wrote in between stays. */
+/** Undoes the changes of each row from the last to the first. A value that another transaction wrote in between is kept. */
 function buildFoldSql(table: CapturedTable, chained: string): string {
   const all = listPositions(table, table.columns)
   const isOwn = (at: number) => `f.before[${at}] is not distinct from c.after[${at}]`

@@ -32,7 +32,7 @@ export async function countDecisions(client: Client, table: RepairedTable) {
 /** The headings of {@link buildConflictsSql}. */
 export const CONFLICT_HEADINGS = ['key', 'conflict', 'column', 'before', 'after the mistake', 'live']
 
-/** Returns a query with one line for each value that somebody else has written, or else for each row with a conflict. */
+/** Returns a query with one line for each value that a later transaction has written, or else for each row with a conflict. */
 export function buildConflictsSql({ decided, changes }: RepairedTable): string {
   const join = (row: string) => `array_to_string(${row}, ', ', 'NULL')`
   const key = join(pickFieldsSql('(coalesce(s.before, s.after))', listKeyPositions(changes)))

@@ -35,7 +35,7 @@ export type Conflict = keyof typeof CONFLICTS
 export interface RepairedTable extends LiveConstraints {
   changes: TableChanges
   existing: TableInfo
-  /** False for a table that stays as it is, and only shows which parents are other rows now. */
+  /** False for a table that is not repaired, and only shows which parents are other rows now. */
   isIncluded: boolean
   /** The temporary table into which the caller loads the file of `changes`. */
   staged: string
@@ -165,6 +165,10 @@ function classifyRows(table: RepairedTable): DecisionStep[] {
         case when ${isActive} then coalesce(conflict, case when is_disputed then 'disputed' end) end as conflict, null::text as cause
       from (${compared}) c`,
     `analyze ${decided}`,
+    // Two changes have the same live row if another transaction has deleted that row between them.
+    `update ${decided} set action = null, conflict = 'disputed' where id in (select id from (
+      select id, row_number() over (partition by relation, address order by id) as position from ${decided}
+      where action in ('update', 'remove')) d where position > 1)`,
     // A deleted row cannot return while another row has its key, unless the repair may take that key away.
     `update ${decided} s set action = null, conflict = 'key' where action = 'insert' and old_address is not null
       and not exists (select from ${decided} o where (o.relation, o.address) = (s.old_relation, s.old_address) and o.action is not null)`,
@@ -261,7 +265,7 @@ function guardParent(table: RepairedTable, key: LinkedKey, side: RepairedTable |
     (test) => `select id from ${table.decided} s where ${wanted} and not ${returns} and ${test}`,
   )
 
-  // A row that also refers to a lost row which the user has not selected is no conflict. It returns with that row.
+  // A row that also refers to a lost row which the user has not selected is not a conflict. It returns with that row.
   const deselect = `update ${table.decided} s set action = null, is_selected = false where s.action = 'insert' and ${wanted} and not ${stays}
     and exists (select from ${side.decided} o where not o.is_selected and o.after is null and ${isParent('o.before')})`
   return [

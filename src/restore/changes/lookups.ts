@@ -33,7 +33,7 @@ interface RowMatch {
 
 /** `id` is the hash of `fields`. */
 export const PROBE_COLUMNS = 'id int8, fields text[]'
-/** `id` is that of the probe. */
+/** `id` identifies the probe. */
 export const FOUND_COLUMNS = 'id int8, relation oid, address tid, fields text[] collate "C"'
 
 /** Returns a new name for a temporary table. */

@@ -1,7 +1,6 @@
 /** Turns the row versions of a replay into the change set that a request selects. */
 import { createReadStream } from 'node:fs'
 import { rm } from 'node:fs/promises'
-import type { UndoneTransaction } from '../../contract/undo.ts'
 import { errors } from '../../core/errors.ts'
 import { formatShortList } from '../../core/format.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
@@ -51,6 +50,7 @@ interface Entry {
   table: TableInfo
   /** The temporary table with its changes. */
   rows: string
+  summary: Pick<TableChanges, 'counts' | 'changed'>
   isNamed: boolean
   /** The foreign keys to changed tables. */
   parents: ({ parent: Entry } & ReturnType<typeof describeReference>)[]
@@ -64,14 +64,9 @@ interface Entry {
  * @throws INPUT_INVALID if the condition is invalid, or a column cannot be reverted.
  */
 export async function prepareChanges(request: ChangeRequest, captured: CapturedChanges & { dir: string }) {
-  const { dir, signal, where, revert, relatedTables } = request
+  const { signal, where, revert, relatedTables } = request
   const isPartial = where !== undefined || revert !== undefined || relatedTables === false
-  const changed: NonNullable<UndoneTransaction['changed']> = []
-  const tables: TableChanges[] = []
-  const warnings = captured.warnings.filter(isRemainder)
-  const loads: { table: TableChanges; path: string }[] = []
-
-  const named = await withRestoredSession(request.restored, signal, async (restored) => {
+  const { loads, ...prepared } = await withRestoredSession(request.restored, signal, async (restored) => {
     const named = await Array.fromAsync(request.tables, (typed) => requireTable(restored, typed))
     const entries = await readEntries(restored, captured, named)
     if (named.length > 0 && !entries.some(({ isNamed }) => isNamed))
@@ -79,72 +74,94 @@ export async function prepareChanges(request: ChangeRequest, captured: CapturedC
         object: request.tables[0],
         next: `leave out --table to undo their changes of ${formatShortList(captured.tables.map(({ name }) => name))}`,
       })
-    const whole = await Array.fromAsync(entries, ({ captured, rows }) => summarizeChanges(restored, captured, rows))
-    for (const [index, { changed: columns }] of whole.entries())
-      if (columns.length > 0) changed.push({ table: entries[index]?.captured.name ?? '', columns })
-    if (isPartial) await narrowChanges(restored, request, entries)
 
-    // The copy-back of a missing table recreates its dependent objects, or else warns of them itself.
-    const missing = await listMissingTables(request, entries)
-    const dependents = missing.length > 0 ? (await listDependentObjects(restored, missing)).map(describeDrop) : []
-    const definitions = captured.definitions.filter((phrase) => !dependents.includes(phrase))
-    if (!isPartial && definitions.length > 0)
-      warnings.push({
-        id: 'not-restored',
-        message: `a repair does not undo these changes of definitions: ${formatShortList(definitions)}`,
-      })
-
-    const unmergeable = await listUnmergeable(request, entries)
-    for (const [index, entry] of entries.entries()) {
-      const { name, columns, key, ddl } = entry.captured
-      const summary = (!isPartial && whole[index]) || (await summarizeChanges(restored, entry.captured, entry.rows))
-      const isUntouched = Object.values(summary.counts).every((count) => count === 0) && (isPartial || !ddl)
-      const kept = `select * from ${entry.rows} s where ${['s.is_selected', ...listNeededParents(entry, entries, isPartial)].join(' or ')}`
-      const table = { name, columns, key, ddl, ...summary, path: await saveRows(restored, `(${kept})`, dir) }
-      const isWhole = captured.wholeTables.includes(name)
-      const isLoaded = !isUntouched && (ddl !== undefined || unmergeable.includes(entry))
-      const loaded = isWhole || (isLoaded && (ddl === 'dropped' || ddl === 'altered')) ? 'all' : undefined
-      tables.push({
-        ...table,
-        isUntouched,
-        isReferring: isPartial && !entry.isNamed,
-        loaded: loaded ?? (isLoaded ? 'changed' : undefined),
-      })
-      if (!isLoaded || isWhole) continue
-      const oldRows = expandFieldsSql(table, 's.before', `${entry.rows} s where s.before is not null`)
-      loads.push({ table, path: await saveRows(restored, `(select * from ${oldRows})`, dir) })
-    }
-    markTables(entries, tables)
-    warnings.push(
-      ...(await warnOfUnloggedChildren(
-        restored,
-        entries.filter((_, index) => tables[index]?.counts.deleted),
-      )),
+    // The description of the mistake names all its columns, also if the request selects only some.
+    const changed = entries.flatMap(({ captured, summary }) =>
+      summary.changed.length > 0 ? { table: captured.name, columns: summary.changed } : [],
     )
-    for (const { name } of captured.tables.filter((table) => !entries.some((entry) => entry.captured === table)))
-      warnings.push({
-        id: 'not-restored',
-        message: `the mistake also changed ${name}, which the settings of the source exclude`,
-      })
-    return named.flatMap(({ tree }) => tree.map(unquoteKeywords))
+    if (isPartial) {
+      await narrowChanges(restored, request, entries)
+      for (const entry of entries) entry.summary = await summarizeChanges(restored, entry.captured, entry.rows)
+    }
+
+    const { wholeTables } = captured
+    const unmergeable = await listUnmergeable(request, entries)
+    const saved = await Array.fromAsync(entries, (entry) =>
+      saveEntry(restored, entry, { entries, unmergeable, wholeTables, isPartial, dir: request.dir }),
+    )
+    const tables = saved.map(({ table }) => table)
+    markTables(entries, tables)
+    const warnings = await warnOfRemainder(
+      restored,
+      request,
+      isPartial ? { ...captured, definitions: [] } : captured,
+      entries,
+    )
+    const changeSet: ChangeSet = { tables, isPartial, wholeTables, warnings }
+    return { changeSet, changed, named: named.flatMap(({ tree }) => tree.map(unquoteKeywords)), loads: saved }
   })
 
-  // The session above never commits, because its temporary objects are large.
+  // The session above never commits, because its temporary tables are large.
   await withRestoredSession(request.restored, signal, async (restored) => {
-    for (const { table, path } of loads) {
+    for (const { table, oldRows } of loads) {
+      if (!oldRows) continue
       const { name } = await requireTable(restored, table.name)
+      const text = createReadStream(oldRows)
       await restored.query('begin')
-      await copyIntoRestored(restored, {
-        table: name,
-        ownerOf: name,
-        columns: table.columns,
-        text: createReadStream(path),
-      })
-      await restored.query('commit').finally(() => rm(path))
+      await copyIntoRestored(restored, { table: name, ownerOf: name, columns: table.columns, text })
+      await restored.query('commit').finally(() => rm(oldRows))
     }
   })
-  const changeSet: ChangeSet = { tables, isPartial, wholeTables: captured.wholeTables, warnings }
-  return { changeSet, changed, named }
+  return prepared
+}
+
+/** Writes the selected changes of a table to a file. `oldRows` is the file of the rows to load into the instance, if any. */
+async function saveEntry(
+  restored: Client,
+  entry: Entry,
+  scope: { entries: Entry[]; unmergeable: Entry[]; wholeTables: string[]; isPartial: boolean; dir: string },
+): Promise<{ table: TableChanges; oldRows?: string }> {
+  const { entries, isPartial, dir } = scope
+  const { captured, summary, rows, isNamed } = entry
+  const { name, columns, key, ddl } = captured
+  const kept = ['s.is_selected', ...listNeededParents(entry, entries, isPartial)].join(' or ')
+  const path = await saveRows(restored, `(select * from ${rows} s where ${kept})`, dir)
+  const isUntouched = Object.values(summary.counts).every((count) => count === 0) && (isPartial || !ddl)
+  const table = { name, columns, key, ddl, ...summary, path, isUntouched, isReferring: isPartial && !isNamed }
+  if (scope.wholeTables.includes(name)) return { table: { ...table, loaded: 'all' } }
+  if (isUntouched || !(ddl || scope.unmergeable.includes(entry))) return { table }
+
+  const oldRows = expandFieldsSql(table, 's.before', `${rows} s where s.before is not null`)
+  return {
+    table: { ...table, loaded: ddl === 'dropped' || ddl === 'altered' ? 'all' : 'changed' },
+    oldRows: await saveRows(restored, `(select * from ${oldRows})`, dir),
+  }
+}
+
+/** Returns the warnings about the parts of a mistake that a repair cannot undo, or cannot know. */
+async function warnOfRemainder(
+  restored: Client,
+  request: ChangeRequest,
+  captured: CapturedChanges,
+  entries: readonly Entry[],
+) {
+  // The copy-back of a missing table recreates its dependent objects, or else warns of them itself.
+  const missing = await listMissingTables(request, entries)
+  const dependents = missing.length > 0 ? (await listDependentObjects(restored, missing)).map(describeDrop) : []
+  const definitions = captured.definitions.filter((phrase) => !dependents.includes(phrase))
+  const excluded = captured.tables.filter((table) => !entries.some((entry) => entry.captured === table))
+  const parents = entries.filter(({ summary }) => summary.counts.deleted > 0)
+  return [
+    ...captured.warnings.filter(isRemainder),
+    ...toWarnings(
+      'not-restored',
+      definitions.length > 0
+        ? `a repair does not undo these changes of definitions: ${formatShortList(definitions)}`
+        : undefined,
+      ...excluded.map(({ name }) => `the mistake also changed ${name}, which the settings of the source exclude`),
+    ),
+    ...(await warnOfUnloggedChildren(restored, parents)),
+  ]
 }
 
 /** Returns true for a warning of the replay that the copy-back repeats, because a part of the mistake may remain. */
@@ -181,13 +198,9 @@ async function readEntries(restored: Client, captured: CapturedChanges & { dir: 
     const isNamed = named.some(
       ({ name, tree }) => tree.includes(table.name) || (table.isPartitioned && table.tree.includes(name)),
     )
-    entries.push({
-      captured: each,
-      table,
-      isNamed,
-      rows: await combineVersions(restored, each, captured.dir),
-      parents: [],
-    })
+    const rows = await combineVersions(restored, each, captured.dir)
+    const summary = await summarizeChanges(restored, each, rows)
+    entries.push({ captured: each, table, isNamed, rows, summary, parents: [] })
   }
   for (const entry of entries)
     for (const key of await listOutgoingKeys(restored, entry.table.name)) {

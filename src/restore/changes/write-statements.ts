@@ -111,7 +111,7 @@ export function buildCheckSteps(table: RepairedTable): { steps: DecisionStep[]; 
   )
   const compared = `select s.id, f.relation, f.address, f.fields as current, array[${values.join(', ')}]::text[] as target from ${rows}`
 
-  // If a counter had its old value already, nobody knows whether it was repaired by hand, or has counted other rows.
+  // If a counter had its old value already, it is unknown whether it was repaired by hand, or has counted other rows.
   const moves = listPositions(changes, changes.changed).map(
     (at) => `s.before[${at}] is distinct from s.after[${at}] and s.current[${at}] is not distinct from s.before[${at}]
       and f.fields[${at}] is distinct from s.before[${at}]`,

@@ -168,7 +168,7 @@ export async function restoreFromWal<T>(
   if (route?.kind === 'dump') {
     const { newerWal } = route
     return {
-      notes: newerWal ? [describeNewerWal(newerWal, formatChoice({ time: newerWal.lastCommit }))] : [],
+      notes: newerWal ? [describeNewerWal(history.source, newerWal, formatChoice({ time: newerWal.lastCommit }))] : [],
       warnings: [],
     }
   }
