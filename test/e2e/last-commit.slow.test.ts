@@ -103,7 +103,7 @@ describe('the default of a restore', { timeout: 400_000 }, () => {
     const first = await site.cli('restore', 'billing', '--server', 'staging', '--into', 'dumped')
     expect([first.code, await listIds(staging, 'dumped')]).toEqual([0, []])
 
-    const printed = /Its last commit is: holdfast (.*)/.exec(first.stdout)?.[1] ?? first.stdout
+    const printed = /Its last commit includes them, and is: holdfast (.*)/.exec(first.stdout)?.[1] ?? first.stdout
     const second = await site.cli(...printed.replace('dumped', 'replayed').split(' '))
     expect([second.code, await listIds(staging, 'replayed')], second.stdout).toEqual([0, [1]])
   })
