@@ -213,6 +213,11 @@ describe('with a real source', () => {
     expect(await count('orders_before')).toBe(100)
 
     await tab.goto(restoreUrl)
+    await tab.getByLabel('write the repair as a script').check()
+    await submit('Copy back to the live database')
+    await submit('Download the script')
+
+    await tab.goto(restoreUrl)
     await submit('Start and keep')
     await see('no longer expires.')
     await tab.goto(restoreUrl)

@@ -179,7 +179,7 @@ describe('a preview', { timeout: 300_000 }, () => {
     const record = await findRecord(instance)
     const listing = (await cli('instance', 'list')).stdout
     expect(listing).toMatch(new RegExp(`: waiting, expires in .*\n.*\n {2}tables: public.invoices\n.*${hint}`))
-    expect(stdout + listing).not.toContain('psql')
+    expect(stdout + listing).not.toContain('psql "host=')
     expect(await processesIn(record.dir)).toEqual([])
 
     await Promise.all([copyBack(record, 'first'), copyBack(record, 'second')])

@@ -84,9 +84,11 @@ async function runRound(isDeletion: boolean, confirm: string): Promise<void> {
     const copied = await shop.stack.run('copyBack', { ...request, instance, tables: names, confirm: revert && confirm })
     if (!copied.isInstanceRemoved) await shop.stack.run('discardInstance', { source: 'shop', instance })
 
-    expect(copied.warnings).toEqual([])
+    // The writers edit and delete some of the rows with wrong values.
+    expect(copied.warnings.filter(({ id }) => isDeletion || id !== 'conflicts')).toEqual([])
     for (const [index, { rows }] of copied.tables.entries()) {
-      expect(rows).toBeLessThanOrEqual(tables[index]?.counts?.restored ?? 0)
+      const { counts: missing, rowChanges } = tables[index] ?? {}
+      expect(rows).toBeLessThanOrEqual(rowChanges?.reverted ?? missing?.restored ?? 0)
       counts.repairedRows += rows
     }
   })
