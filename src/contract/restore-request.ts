@@ -25,7 +25,7 @@ export const RESTORE_MODES = ['empty', 'replace', 'upsert'] as const
 /** The highest number of tables or indexes that a restore loads at once. */
 export const MAX_JOBS = 32
 
-const MAX_UNDO_VALUES = 100
+const MAX_UNDO_VALUES = 1000
 
 function buildFields() {
   const name = z.string().min(1)
@@ -48,7 +48,13 @@ function buildFields() {
       .optional()
       .describe('where the replay stops; without WAL, a time selects the last backup before it'),
     undo: z
-      .preprocess((value: string | string[]) => [value].flat(), z.array(undoValue).min(1).max(MAX_UNDO_VALUES))
+      .preprocess(
+        (value: string | string[]) => [value].flat(),
+        z
+          .array(undoValue)
+          .min(1)
+          .max(MAX_UNDO_VALUES, `name at most ${MAX_UNDO_VALUES} transactions, or use ranges like 7431..7460`),
+      )
       .optional()
       .describe(
         'with walSource: the transactions to undo together, as IDs, ranges of IDs like 7431..7460, or ranges of times; by default, the change of `tables` that stands out',
