@@ -5,7 +5,7 @@ import { listWrittenSources } from '../src/config/discovery/server-sources.ts'
 import { redact } from '../src/util/logging/redaction.ts'
 import { discoverDatabases } from '../src/config/discovery/discover-databases.ts'
 import { createFirstBackupQueue, type FirstBackupOptions } from '../src/temporal/first-backups.ts'
-import { listRecoveryPoints } from '../src/monitoring/status/list-points.ts'
+import { listRecoveryPoints } from '../src/history/list-points.ts'
 import { reportProblem } from '../src/temporal/notices.ts'
 import { openServices } from './services.ts'
 

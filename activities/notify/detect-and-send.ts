@@ -9,7 +9,7 @@ import { sendPing, send } from '../../src/monitoring/notify/send.ts'
 import { createOverviewCollector } from '../../src/monitoring/status/collect.ts'
 import { findReplacement } from '../../src/temporal/repository-ownership.ts'
 import type { Services } from '../runtime/services.ts'
-import { WAL_CACHE_MS } from '../../src/monitoring/status/recovery-windows.ts'
+import { WAL_CACHE_MS } from '../../src/history/recovery-windows.ts'
 import { createCauseReader } from './read-causes.ts'
 
 /** How long a message waits for a repository that might record a takeover. */

@@ -12,10 +12,10 @@ import { listRepairs } from '../../src/core/points/repairs.ts'
 import { findEventsConfig } from '../../src/config/lookup.ts'
 import { findLogShortfall } from '../../src/postgres/event-store/event-log.ts'
 import { listTableTransactions } from '../../src/restore/undo/search-wal.ts'
-import { readHistory } from '../../src/monitoring/status/read-history.ts'
+import { readHistory } from '../../src/history/read-history.ts'
 import type { ArtifactSink } from '../../src/repository/stream/artifact-sink.ts'
-import { chooseDefaultRoute, type DefaultRoute, type LiveDatabase } from '../../src/restore/history/choose-route.ts'
-import { findLastWindow, type RecoveryHistory } from '../../src/restore/history/recovery-history.ts'
+import { chooseDefaultRoute, type DefaultRoute, type LiveDatabase } from '../../src/history/choose-route.ts'
+import { findLastWindow, type RecoveryHistory } from '../../src/history/recovery-history.ts'
 import { dumpDatabase, type ReplayJob, removeServer, replayDatabase } from '../../src/restore/wal/dump-from-wal.ts'
 import {
   createRoutePlanner,

@@ -8,14 +8,14 @@ import { instanceDir, listInstanceDirs } from './instance-dirs.ts'
 import { listSourceHosts } from '../../src/config/sites.ts'
 import { getSourceConfig, type Services, getSourceRepositories, toCollectorOptions } from '../runtime/services.ts'
 import type { WindowQuery } from '../../src/contract/recovery-windows.ts'
-import { readHistory } from '../../src/monitoring/status/read-history.ts'
+import { readHistory } from '../../src/history/read-history.ts'
 import { createServerProbe } from '../../src/monitoring/status/server-problems.ts'
-import { createArchiverProbe } from '../../src/monitoring/status/archiver-failures.ts'
+import { createArchiverProbe } from '../../src/history/archiver-failures.ts'
 import {
   addServerState,
   createPgbackrestInspector,
   createStoredPointLister,
-} from '../../src/monitoring/status/recovery-windows.ts'
+} from '../../src/history/recovery-windows.ts'
 import { findWalStream, readStreamHealth } from '../../src/temporal/wal-streams.ts'
 import { withRepositoryTimeout } from '../../src/config/select-readable-replica.ts'
 import { getTraits } from '../../src/drivers/registry.ts'

@@ -21,7 +21,7 @@ import {
   openSourceRepositories,
 } from '../../src/restore/source-repositories.ts'
 import { isTemporaryRepository, TEMPORARY_REPOSITORY } from '../../src/contract/wal-recovery.ts'
-import type { RepositoryDriver } from '../../src/monitoring/status/opened-services.ts'
+import type { RepositoryDriver } from '../../src/history/opened-services.ts'
 import { openTemporaryRepository } from '../../src/restore/wal/temporary-repository.ts'
 import { measureTransfer } from './estimate-completion.ts'
 

@@ -1,6 +1,6 @@
 /** The disaster scenarios. Each starts with east as the primary of a ready group, and may leave the network cut. */
 import type { Overview } from '../../src/monitoring/status/health.ts'
-import type { PointListing } from '../../src/monitoring/status/list-points.ts'
+import type { PointListing } from '../../src/history/list-points.ts'
 import { checkGuarantees } from './guarantees.ts'
 import { listOpenAlarms, readJson, readPages, requestPage, runCommand, startRun } from './operator.ts'
 import { awaitCommand, nodeScript, queryHost, SITES } from './setup.ts'

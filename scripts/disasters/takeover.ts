@@ -1,7 +1,7 @@
 /** The scenarios in which east is lost together with the control host and its Temporal. */
 import { join } from 'node:path'
 import { quoteShellArg } from '../../src/core/shell.ts'
-import type { PointListing } from '../../src/monitoring/status/list-points.ts'
+import type { PointListing } from '../../src/history/list-points.ts'
 import { readCommits } from './guarantees.ts'
 import { awaitFailoverPage, readJson, readPages, requestPage, runCommand, startRun } from './operator.ts'
 import { awaitCommand, queryHost, readBlock } from './setup.ts'

@@ -28,15 +28,21 @@ export const LAYERS = [
     (name) => `util/${name}`,
   ),
   ...['applications', 'repository', 'driver-kit', 'postgres', 'drivers'],
-  ...['config', 'failover', 'temporal', 'results', 'restore/history'],
+  ...['config', 'failover', 'temporal', 'results', 'history'],
   ...['status', 'notify', 'reports', 'doctor'].map((name) => `monitoring/${name}`),
   ...['restore', 'warm-standby', 'web', 'cli'],
 ].map((name) => `src/${name}`)
 
 /** The folders that may use Temporal's SDK. All others can be used and tested without it. */
-const TEMPORAL_FOLDERS = ['util/network', 'temporal', 'monitoring/status', 'monitoring/doctor', 'web', 'cli'].map(
-  (name) => `src/${name}`,
-)
+const TEMPORAL_FOLDERS = [
+  'util/network',
+  'temporal',
+  'history',
+  'monitoring/status',
+  'monitoring/doctor',
+  'web',
+  'cli',
+].map((name) => `src/${name}`)
 
 /** Production code gets this driver only from the registry. Shared code for dumps is in `src/postgres`. */
 const DUMP_DRIVER = 'src/drivers/postgres-logical'

@@ -5,7 +5,7 @@
 import type { Client, WorkflowHandle } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import type { WorkflowType } from '../contract/inputs.ts'
-import type { OpenedServices } from '../monitoring/status/opened-services.ts'
+import type { OpenedServices } from '../history/opened-services.ts'
 import { checkRunRequest } from '../temporal/runs/check-request.ts'
 import { startRun, validateWorkflowInput } from '../temporal/runs/control.ts'
 import { type Principal, requireRoleForInput } from './roles.ts'

@@ -9,7 +9,7 @@ import { createNotifyActivities } from '../../activities/notify/detect-and-send.
 import { createOutageRetryActivities } from '../../activities/runtime/outage-retry.ts'
 import type { Services } from '../../activities/runtime/services.ts'
 import { withWatchdog } from '../../activities/runtime/watchdog-interceptor.ts'
-import type { OpenedServices } from '../../src/monitoring/status/opened-services.ts'
+import type { OpenedServices } from '../../src/history/opened-services.ts'
 import { createProgram } from '../../src/cli/program.ts'
 import { loadConfig } from '../../src/config/load.ts'
 import type { HoldfastError } from '../../src/core/errors.ts'

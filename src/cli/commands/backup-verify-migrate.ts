@@ -275,7 +275,7 @@ function listPointsToVerify(context: CommandContext, { source, repository }: Bul
     // Loaded here, so that `holdfast backup` starts without the repository code.
     const { includeIfRetired } = await import('../../config/discovery/retired-sources.ts')
     getSourceConfig(await includeIfRetired(services, config, source), source)
-    const { listRecoveryPoints } = await import('../../monitoring/status/list-points.ts')
+    const { listRecoveryPoints } = await import('../../history/list-points.ts')
     if (repository === undefined) return listRecoveryPoints(services, config, source)
     return (await services.catalog(repository)).scan(source)
   })

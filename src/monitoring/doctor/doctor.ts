@@ -1,6 +1,6 @@
 /** Runs the checks of `holdfast doctor` from this machine. The checks write only temporary test objects. */
 import type { Config } from '../../config/schema.ts'
-import type { OpenedServices } from '../status/opened-services.ts'
+import type { OpenedServices } from '../../history/opened-services.ts'
 import { checkConfig, checkSecrets } from './keys-and-secrets.ts'
 import { DOCTOR_AREAS, type DoctorArea, createDoctorRecorder, type DoctorCheck, type DoctorRecorder } from './report.ts'
 import { checkDisks, checkRepositories, checkTemporal } from './repositories-and-temporal.ts'

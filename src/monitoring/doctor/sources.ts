@@ -45,7 +45,7 @@ import { readStanzaSettings } from '../../drivers/postgres-physical/pgbackrest/c
 import { readServerProblems } from '../status/server-problems.ts'
 import { checkSiteLoss } from '../status/site-loss.ts'
 import { createConnection } from '../../util/network/temporal-connection.ts'
-import type { OpenedServices } from '../status/opened-services.ts'
+import type { OpenedServices } from '../../history/opened-services.ts'
 import { isPostgresDatabaseEmpty } from './find-server-and-databases.ts'
 import type { DoctorRecorder } from './report.ts'
 import type { SourceLocations } from './source-locations.ts'

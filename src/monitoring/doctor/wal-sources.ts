@@ -6,7 +6,7 @@ import { isDropped } from '../../config/discovery/server-sources.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { queryRow, withClient } from '../../postgres/connection/client.ts'
 import { formatAddress } from '../../postgres/privileges/login-rights.ts'
-import type { OpenedServices } from '../status/opened-services.ts'
+import type { OpenedServices } from '../../history/opened-services.ts'
 import type { DoctorRecorder } from './report.ts'
 import type { SourceLocations } from './source-locations.ts'
 

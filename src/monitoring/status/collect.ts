@@ -12,7 +12,7 @@ import { hasErrorCode, messageOf, HoldfastError } from '../../core/errors.ts'
 import { findNewestVerified, newestFirst } from '../../core/points/selection-rules.ts'
 import { listRetiredSources } from '../../config/discovery/retired-sources.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
-import { markListedPoints } from './archived-timelines.ts'
+import { markListedPoints } from '../../history/archived-timelines.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { inspectDisks } from './disks.ts'
 import { createDrillInspector } from './drills.ts'
@@ -20,8 +20,13 @@ import { findLastCheckOrRunEnd } from './failed-runs.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
-import { listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from './list-points.ts'
-import { combineInspections, createWalInspector, probeSourceHosts, type CollectorOptions } from './recovery-windows.ts'
+import { listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from '../../history/list-points.ts'
+import {
+  combineInspections,
+  createWalInspector,
+  probeSourceHosts,
+  type CollectorOptions,
+} from '../../history/recovery-windows.ts'
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { addProjections } from './storage-costs.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
@@ -31,9 +36,9 @@ import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { describeWarmStandby } from './warm-standbys.ts'
 import { findMissingPrograms } from './missing-programs.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
-import { findLiveMismatches } from './live-clusters.ts'
+import { findLiveMismatches } from '../../history/live-clusters.ts'
 import { addHistories } from './source-history.ts'
-import type { HistoryInput } from '../../restore/history/recovery-history.ts'
+import type { HistoryInput } from '../../history/recovery-history.ts'
 import { createDamageFinder } from './repository-damage.ts'
 
 export type { CollectorOptions }

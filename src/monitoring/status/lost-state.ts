@@ -1,7 +1,7 @@
 /** Builds the notice for a Temporal server that started without its state file. */
 import type { Config } from '../../config/schema.ts'
 import { plural } from '../../core/format.ts'
-import { listRecoveryPoints } from './list-points.ts'
+import { listRecoveryPoints } from '../../history/list-points.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 
 /**

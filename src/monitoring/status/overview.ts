@@ -22,7 +22,7 @@ import type { DrillStatus } from './drills.ts'
 import type { GroupOverview, WaitingRun } from './failover-groups.ts'
 import type { KeyCheckStatus } from './key-check.ts'
 import type { MissingRecords } from '../../contract/expected-records.ts'
-import type { ReplicaStatus } from './replica-health.ts'
+import type { ReplicaStatus } from '../../history/replica-health.ts'
 import type { QueueStatus } from '../../temporal/task-queues.ts'
 import type { ScheduleStatus } from './schedule-health.ts'
 import {

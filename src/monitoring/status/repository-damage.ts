@@ -9,7 +9,7 @@ import type { RunListing } from '../../temporal/runs/describe.ts'
 import { createKeyedCache } from '../../util/concurrency/cache.ts'
 import { messageOf } from '../../core/errors.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import type { PointListing } from './list-points.ts'
+import type { PointListing } from '../../history/list-points.ts'
 
 /** The damage in a repository that affects a recovery. */
 export interface RepositoryDamage {

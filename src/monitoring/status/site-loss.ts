@@ -12,8 +12,8 @@ import { getWindowEnd, type RecoveryWindow } from '../../core/wal/pitr-plan.ts'
 import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
 import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
 import type { GroupOverview } from './failover-groups.ts'
-import { listRecoveryPoints, type PointListing } from './list-points.ts'
-import { createWalInspector, type CollectorOptions } from './recovery-windows.ts'
+import { listRecoveryPoints, type PointListing } from '../../history/list-points.ts'
+import { createWalInspector, type CollectorOptions } from '../../history/recovery-windows.ts'
 
 /**
  * The possible outcomes of a site's loss for a source.

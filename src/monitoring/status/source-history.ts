@@ -5,7 +5,7 @@ import { formatWalSourceAdvice, proposeWalSource } from '../../config/wal-source
 import { formatShortList } from '../../core/format.ts'
 import { getWindowEnd, getWindowStart } from '../../core/wal/pitr-plan.ts'
 import { getTraits } from '../../drivers/registry.ts'
-import { findClusterChange } from '../../restore/history/choose-route.ts'
+import { findClusterChange } from '../../history/choose-route.ts'
 import {
   buildHistory,
   type ClusterMismatch,
@@ -14,9 +14,9 @@ import {
   type HistoryInput,
   type HistoryWindow,
   type RecoveryHistory,
-} from '../../restore/history/recovery-history.ts'
+} from '../../history/recovery-history.ts'
 import type { SourceStatus } from './recovery-objectives.ts'
-import { findDrop } from './read-history.ts'
+import { findDrop } from '../../history/read-history.ts'
 
 interface HistoryObservations {
   /** The recovery points and the WAL of every source, by name. */

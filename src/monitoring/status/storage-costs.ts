@@ -20,7 +20,7 @@ import { selectKeptByRules } from '../../core/retention/retention-policy.ts'
 import { listRunTimes, longestInterval, parseCalendar } from '../../core/time/schedule-calendar.ts'
 import { listShrinkHolds } from '../../core/retention/shrink.ts'
 import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
-import type { LocatedPoint, PointListing } from './list-points.ts'
+import type { LocatedPoint, PointListing } from '../../history/list-points.ts'
 import { CHECK_PARTS } from '../../contract/repository-check.ts'
 import {
   type SourceTraffic,

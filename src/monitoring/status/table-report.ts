@@ -12,7 +12,7 @@ import {
   type TableState,
 } from '../../core/points/table-history.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
-import { listRecoveryPoints, type LocatedPoint } from './list-points.ts'
+import { listRecoveryPoints, type LocatedPoint } from '../../history/list-points.ts'
 import type { CatalogProvider } from '../../repository/catalog/catalog.ts'
 import type { TableChange } from '../../core/records/table-activity.ts'
 

@@ -21,10 +21,10 @@ import { removeMarkedDir } from '../../driver-kit/scratch-dir.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { getPhysicalBackup } from '../../drivers/postgres-physical/pitr-bases.ts'
 import { getTraits } from '../../drivers/registry.ts'
-import { readHistory } from '../../monitoring/status/read-history.ts'
+import { readHistory } from '../../history/read-history.ts'
 import { formatConnection } from '../../postgres/connection/conninfo.ts'
 import { parseRepository } from '../../repository/stores/registry.ts'
-import { chooseDefaultRoute } from '../history/choose-route.ts'
+import { chooseDefaultRoute } from '../../history/choose-route.ts'
 import {
   dumpDatabase,
   type ReplayedServer,

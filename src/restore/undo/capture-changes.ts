@@ -21,7 +21,7 @@ import { withoutUserCode, withRestoredSession } from '../../postgres/restore/res
 import { type Client, queryValue } from '../../postgres/restore/session-queries.ts'
 import type { CapturedChanges } from '../changes/captured-changes.ts'
 import { chooseRecoveryPoint, listChoiceWarnings } from '../choose-point.ts'
-import { isOfCluster } from '../history/recovery-history.ts'
+import { isOfCluster } from '../../history/recovery-history.ts'
 import { openSourceRepositories } from '../source-repositories.ts'
 import { findTable } from '../tables/table-info.ts'
 import { dumpDatabase, openPoint, type ReplayJob, type StoredPoint, withBaseBackup } from '../wal/dump-from-wal.ts'

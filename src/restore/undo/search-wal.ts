@@ -12,12 +12,17 @@ import type { TableFiles } from '../../core/records/table-activity.ts'
 import type { WalRecordReader } from '../../driver-kit/capabilities.ts'
 import { removeMarkedDir } from '../../driver-kit/scratch-dir.ts'
 import { getTraits } from '../../drivers/registry.ts'
-import { readHistory } from '../../monitoring/status/read-history.ts'
+import { readHistory } from '../../history/read-history.ts'
 import { withLiveSession } from '../../postgres/restore/restore-sessions.ts'
 import { isProposable, readTableHistories } from '../../repository/catalog/table-history.ts'
 import { pathExists } from '../../util/filesystem/missing-files.ts'
-import { describeWindowEnd } from '../history/choose-route.ts'
-import { findLastWindow, type HistoryWindow, isOfCluster, type RecoveryHistory } from '../history/recovery-history.ts'
+import { describeWindowEnd } from '../../history/choose-route.ts'
+import {
+  findLastWindow,
+  type HistoryWindow,
+  isOfCluster,
+  type RecoveryHistory,
+} from '../../history/recovery-history.ts'
 import { openPoint, type ReplayJob, withBaseBackup } from '../wal/dump-from-wal.ts'
 import { probeDatabase, type WalRecoveryContext } from '../wal/plan-replay.ts'
 import { type FoundCandidates, findCandidates } from './find-candidates.ts'

@@ -7,14 +7,19 @@ import { errors, HoldfastError, hasErrorCode, ignoreErrorCodes } from '../../cor
 import { isFutureDated } from '../../core/points/selection-rules.ts'
 import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
-import type { OpenedServices } from '../../monitoring/status/opened-services.ts'
-import { findUnlinkedWalSource } from '../../monitoring/status/read-history.ts'
-import type { CollectorOptions } from '../../monitoring/status/recovery-windows.ts'
+import type { OpenedServices } from '../../history/opened-services.ts'
+import { findUnlinkedWalSource } from '../../history/read-history.ts'
+import type { CollectorOptions } from '../../history/recovery-windows.ts'
 import { type Client, queryRow, withClient } from '../../postgres/connection/client.ts'
 import { parseConnection } from '../../postgres/connection/conninfo.ts'
 import { chooseRecoveryPoint, listChoiceWarnings, type PointCriteria, type ResolvedPoint } from '../choose-point.ts'
-import { chooseRoute, describeWindowEnd, type LiveDatabase, warnIfOtherCluster } from '../history/choose-route.ts'
-import { findDatabaseName, type HistoryWindow, isOfCluster, type RecoveryHistory } from '../history/recovery-history.ts'
+import { chooseRoute, describeWindowEnd, type LiveDatabase, warnIfOtherCluster } from '../../history/choose-route.ts'
+import {
+  findDatabaseName,
+  type HistoryWindow,
+  isOfCluster,
+  type RecoveryHistory,
+} from '../../history/recovery-history.ts'
 import { openSourceRepositories, type RepositoryScope } from '../source-repositories.ts'
 
 /** The configuration, the repositories and the drivers. */

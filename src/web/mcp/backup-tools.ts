@@ -9,8 +9,8 @@ import { omissionSchema } from '../../core/records/schemas.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
 import { formatWarning } from '../../core/warnings.ts'
 import { describeFork } from '../../core/points/forked-history.ts'
-import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
-import { listRecoveryPoints, readOmissions } from '../../monitoring/status/list-points.ts'
+import { listPointsWithForks } from '../../history/archived-timelines.ts'
+import { listRecoveryPoints, readOmissions } from '../../history/list-points.ts'
 import { computeSourceStats } from '../../monitoring/status/growth-stats.ts'
 import {
   type AddTool,

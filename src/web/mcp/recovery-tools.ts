@@ -3,10 +3,10 @@ import { z } from 'zod'
 import { time } from '../../contract/input-fields.ts'
 import { errors } from '../../core/errors.ts'
 import { describeRun } from '../../temporal/runs/describe.ts'
-import { diffRecoveryPoints } from '../../monitoring/status/list-points.ts'
+import { diffRecoveryPoints } from '../../history/list-points.ts'
 import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
-import type { HistoryWindow, RecoveryHistory } from '../../restore/history/recovery-history.ts'
-import { chooseRoute } from '../../restore/history/choose-route.ts'
+import type { HistoryWindow, RecoveryHistory } from '../../history/recovery-history.ts'
+import { chooseRoute } from '../../history/choose-route.ts'
 import {
   type AddTool,
   backupSourceParameter,
@@ -18,7 +18,7 @@ import {
   startAndWait,
   unwrapRunResult,
 } from './tool-helpers.ts'
-import { readHistory } from '../../monitoring/status/read-history.ts'
+import { readHistory } from '../../history/read-history.ts'
 import { showRunTo } from '../run-rows.ts'
 import { findEarliestMoment } from '../../monitoring/status/overview.ts'
 import type { SourceOverview } from '../../monitoring/status/health.ts'

@@ -10,7 +10,7 @@ import { formatConfigSize, formatShortList, formatDuration, formatTimeSpan, plur
 import type { RepositoryUsage } from '../../core/retention/quota.ts'
 import { formatRepositoryLocation, STORES } from '../../repository/stores/registry.ts'
 import type { Overview } from '../../monitoring/status/health.ts'
-import type { ReplicaStatus } from '../../monitoring/status/replica-health.ts'
+import type { ReplicaStatus } from '../../history/replica-health.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
 import type { WebContext } from '../api.ts'
 import { getEventsUrl } from '../live-updates.ts'

@@ -10,15 +10,10 @@ import type { Omission } from '../../core/records/schemas.ts'
 import { newestFirst } from '../../core/points/selection-rules.ts'
 import { usesPgbackrest } from '../../drivers/postgres-physical/config.ts'
 import { formatRepositoryLocation } from '../../repository/stores/registry.ts'
-import { listPointsWithForks } from '../../monitoring/status/archived-timelines.ts'
+import { listPointsWithForks } from '../../history/archived-timelines.ts'
 import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
 import type { Overview, SourceOverview } from '../../monitoring/status/health.ts'
-import {
-  listRecoveryPoints,
-  type LocatedPoint,
-  type PointListing,
-  readOmissions,
-} from '../../monitoring/status/list-points.ts'
+import { listRecoveryPoints, type LocatedPoint, type PointListing, readOmissions } from '../../history/list-points.ts'
 import { describeUnlinked, formatHistory } from '../../monitoring/status/source-history.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
 import { addRetiredSource, findRetiredSource } from '../../config/discovery/retired-sources.ts'

@@ -6,7 +6,7 @@ import { loadInventories } from '../../../src/config/discovery/load-inventories.
 import { loadConfig } from '../../../src/config/load.ts'
 import { createSilentContext } from '../../../src/core/progress.ts'
 import { parseLsn } from '../../../src/core/wal/lsns.ts'
-import { readHistory } from '../../../src/monitoring/status/read-history.ts'
+import { readHistory } from '../../../src/history/read-history.ts'
 import { type Client, queryColumn, queryValue, withClient } from '../../../src/postgres/connection/client.ts'
 import { captureChanges } from '../../../src/restore/undo/capture-changes.ts'
 import { MANAGERS, TransactionReader, type WalTransaction } from '../../../src/restore/undo/read-transactions.ts'

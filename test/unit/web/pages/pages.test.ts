@@ -1,5 +1,5 @@
 import { describe, expect, it } from 'vitest'
-import type { HistoryWindow } from '../../../../src/restore/history/recovery-history.ts'
+import type { HistoryWindow } from '../../../../src/history/recovery-history.ts'
 import type { PointSummary } from '../../../../src/core/records/schemas.ts'
 import type { RunDescription } from '../../../../src/temporal/runs/describe.ts'
 import type { LastSwitch } from '../../../../src/monitoring/status/failover-groups.ts'

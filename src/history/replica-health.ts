@@ -1,13 +1,13 @@
 /** Decides whether the replication to a repository is overdue, and which replicas there failed verification. */
-import type { ReplicaSettings } from '../../config/lookup.ts'
-import type { SourceConfig } from '../../config/schema.ts'
-import { getMaxBackupAge } from '../../driver-kit/source-config.ts'
-import { longestInterval, parseCalendar } from '../../core/time/schedule-calendar.ts'
-import { findReplicaLagStart } from '../../core/retention/replication-policy.ts'
-import { parseDurationSeconds } from '../../core/format.ts'
-import { newestFirst } from '../../core/points/selection-rules.ts'
-import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
-import type { PointSummary } from '../../core/records/schemas.ts'
+import type { ReplicaSettings } from '../config/lookup.ts'
+import type { SourceConfig } from '../config/schema.ts'
+import { getMaxBackupAge } from '../driver-kit/source-config.ts'
+import { longestInterval, parseCalendar } from '../core/time/schedule-calendar.ts'
+import { findReplicaLagStart } from '../core/retention/replication-policy.ts'
+import { parseDurationSeconds } from '../core/format.ts'
+import { newestFirst } from '../core/points/selection-rules.ts'
+import { findUnclearedFailures } from '../core/points/verification-failures.ts'
+import type { PointSummary } from '../core/records/schemas.ts'
 
 export interface ReplicaStatus {
   repository: string

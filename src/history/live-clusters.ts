@@ -1,13 +1,13 @@
 /** Asks live servers whether a database is in the cluster whose WAL its `walSource` stores. */
 import { setTimeout as delay } from 'node:timers/promises'
-import { getSourceConfig } from '../../config/lookup.ts'
-import type { Config } from '../../config/schema.ts'
-import { findSourceGroup, listSourceHosts } from '../../config/sites.ts'
-import { getTraits } from '../../drivers/registry.ts'
-import { type Client, queryValue, withClient } from '../../postgres/connection/client.ts'
-import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
-import { formatAddress } from '../../postgres/privileges/login-rights.ts'
-import type { ClusterMismatch } from '../../restore/history/recovery-history.ts'
+import { getSourceConfig } from '../config/lookup.ts'
+import type { Config } from '../config/schema.ts'
+import { findSourceGroup, listSourceHosts } from '../config/sites.ts'
+import { getTraits } from '../drivers/registry.ts'
+import { type Client, queryValue, withClient } from '../postgres/connection/client.ts'
+import { resolveConnection } from '../postgres/connection/configured-connection.ts'
+import { formatAddress } from '../postgres/privileges/login-rights.ts'
+import type { ClusterMismatch } from './recovery-history.ts'
 
 /** Short, because the server may be lost. */
 const TIMEOUT_MS = 3_000

@@ -1,7 +1,7 @@
 /** The services that the command line, the page and `doctor` share. */
-import type { Source } from '../../drivers/source.ts'
-import type { Catalog } from '../../repository/catalog/catalog.ts'
-import type { Store } from '../../repository/stores/store.ts'
+import type { Source } from '../drivers/source.ts'
+import type { Catalog } from '../repository/catalog/catalog.ts'
+import type { Store } from '../repository/stores/store.ts'
 import type { WalDrivers } from './recovery-windows.ts'
 
 /** The operations of a driver that work without the live source. */

@@ -3,8 +3,8 @@
  * it either.
  */
 import { setTimeout as delay } from 'node:timers/promises'
-import type { Config } from '../../config/schema.ts'
-import { findSourceGroup } from '../../config/sites.ts'
+import type { Config } from '../config/schema.ts'
+import { findSourceGroup } from '../config/sites.ts'
 
 /** Opens the driver of a live source. See `Services.driver`. */
 export interface LiveDrivers {

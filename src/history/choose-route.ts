@@ -1,13 +1,13 @@
 /** Chooses between a recovery point and the WAL, for a requested time and by default. Performs no I/O. */
-import type { ClusterChange } from '../../contract/wal-recovery.ts'
-import { hasErrorCode } from '../../core/errors.ts'
-import { isAbandonedPoint } from '../../core/points/forked-history.ts'
-import { isRegularBackup } from '../../core/points/ids.ts'
-import { listRepairs } from '../../core/points/repairs.ts'
-import { choosePointAt, findNewestPoint } from '../../core/points/selection-rules.ts'
-import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
-import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
-import { toWarnings, type Warning } from '../../core/warnings.ts'
+import type { ClusterChange } from '../contract/wal-recovery.ts'
+import { hasErrorCode } from '../core/errors.ts'
+import { isAbandonedPoint } from '../core/points/forked-history.ts'
+import { isRegularBackup } from '../core/points/ids.ts'
+import { listRepairs } from '../core/points/repairs.ts'
+import { choosePointAt, findNewestPoint } from '../core/points/selection-rules.ts'
+import { getDataTime, type PointSummary } from '../core/records/schemas.ts'
+import { getWindowEnd } from '../core/wal/pitr-plan.ts'
+import { toWarnings, type Warning } from '../core/warnings.ts'
 import { findLastWindow, type HistoryWindow, isOfCluster, type RecoveryHistory } from './recovery-history.ts'
 
 /** The way to a moment. It has a `window` if WAL is replayed. */

@@ -2,8 +2,8 @@
 import { describe, expect, it } from 'vitest'
 import type { ObservedWindows } from '../../../src/contract/recovery-windows.ts'
 import type { PointSummary } from '../../../src/core/records/schemas.ts'
-import { chooseDefaultRoute, chooseRoute, warnIfOtherCluster } from '../../../src/restore/history/choose-route.ts'
-import { buildHistory, estimateWalLoss, type HistoryInput } from '../../../src/restore/history/recovery-history.ts'
+import { chooseDefaultRoute, chooseRoute, warnIfOtherCluster } from '../../../src/history/choose-route.ts'
+import { buildHistory, estimateWalLoss, type HistoryInput } from '../../../src/history/recovery-history.ts'
 
 const at = (hour: number) => new Date(Date.UTC(2026, 0, 1, hour)).toISOString()
 const ORDERS = [{ name: 'orders', oid: 16_384 }]

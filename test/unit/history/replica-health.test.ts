@@ -1,9 +1,9 @@
 import { afterEach, expect, it, vi } from 'vitest'
-import { type PointKind, formatPointId } from '../../../../src/core/points/ids.ts'
-import { createOverviewCollector } from '../../../../src/monitoring/status/collect.ts'
-import { createMemoryStore } from '../../../support/memory-store.ts'
-import { addPoint, catalogOn } from '../../../support/catalog.ts'
-import { configOf } from '../../../support/notifications.ts'
+import { type PointKind, formatPointId } from '../../../src/core/points/ids.ts'
+import { createOverviewCollector } from '../../../src/monitoring/status/collect.ts'
+import { createMemoryStore } from '../../support/memory-store.ts'
+import { addPoint, catalogOn } from '../../support/catalog.ts'
+import { configOf } from '../../support/notifications.ts'
 
 const NOW = Date.parse('2026-03-31T12:00:00Z')
 afterEach(() => void vi.useRealTimers())

@@ -2,11 +2,11 @@
  * Combines the backups of a source with the WAL of its server. The status, the page, MCP, drills and every kind of
  * restore take the recoverable moments from {@link buildHistory}. Performs no I/O.
  */
-import { findCompleteTime, findStreamedEnd, type ObservedWindows } from '../../contract/recovery-windows.ts'
-import { isRegularBackup } from '../../core/points/ids.ts'
-import { findNewestVerified, newestFirst } from '../../core/points/selection-rules.ts'
-import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
-import { getWindowEnd, type RecoveryWindow } from '../../core/wal/pitr-plan.ts'
+import { findCompleteTime, findStreamedEnd, type ObservedWindows } from '../contract/recovery-windows.ts'
+import { isRegularBackup } from '../core/points/ids.ts'
+import { findNewestVerified, newestFirst } from '../core/points/selection-rules.ts'
+import { getDataTime, type PointSummary } from '../core/records/schemas.ts'
+import { getWindowEnd, type RecoveryWindow } from '../core/wal/pitr-plan.ts'
 
 /** A range in which WAL recovers every moment of a source. All times are ISO 8601. */
 export interface HistoryWindow extends RecoveryWindow {

@@ -1,10 +1,10 @@
 /** Marks the recovery points that the WAL archives of their source show to be on an abandoned timeline. */
-import { mapConcurrently } from '../../util/concurrency/parallel.ts'
-import { listManifestRepositories } from '../../config/lookup.ts'
-import type { SourceConfig } from '../../config/sections/sources.ts'
-import type { WalInspections } from '../../contract/recovery-windows.ts'
-import { markArchivedForks } from '../../core/points/forked-history.ts'
-import type { PointSummary } from '../../core/records/schemas.ts'
+import { mapConcurrently } from '../util/concurrency/parallel.ts'
+import { listManifestRepositories } from '../config/lookup.ts'
+import type { SourceConfig } from '../config/sections/sources.ts'
+import type { WalInspections } from '../contract/recovery-windows.ts'
+import { markArchivedForks } from '../core/points/forked-history.ts'
+import type { PointSummary } from '../core/records/schemas.ts'
 import { type LocatedPoint, type PointListing, listRecoveryPoints } from './list-points.ts'
 import { type CollectorOptions, createWalInspector } from './recovery-windows.ts'
 
