@@ -25,6 +25,7 @@ import { sendSparseHeartbeats } from '../runtime/sparse-heartbeats.ts'
 import { findWalStream } from '../../src/temporal/wal-streams.ts'
 import { redact } from '../../src/util/logging/redaction.ts'
 import { waitAtMost } from '../../src/util/process/output.ts'
+import { recordTimeline } from '../restore/record-timeline.ts'
 import { reportProgress } from '../runtime/heartbeat-context.ts'
 import { getSourceConfig, type Services } from '../runtime/services.ts'
 import type { WalStreamRequest } from '../../src/driver-kit/capabilities.ts'
@@ -37,7 +38,7 @@ const MIN_BYTES_PER_MS = 64
 const SLOW_MS = 30_000
 const SERVER_PROBE_MS = 30_000
 const CONFIG_CHECK_MS = 3_000
-const RETRY_MS = { transient: 2_000, permanent: 15_000, backup: 3_600_000 }
+const RETRY_MS = { transient: 2_000, permanent: 15_000, record: 120_000, backup: 3_600_000 }
 
 /**
  * Creates the activities.
@@ -69,6 +70,7 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
 
       const patience = { stallMs: STALL_MS.first }
       const ensureBaseBackup = createGapCheck(getServices, stream.source)
+      const recordNewTimeline = createTimelineRecorder(getServices, stream.source)
       const onStored = (stored: StreamedPosition) => {
         // Each connection first compares the last stored WAL, which succeeds even if the store refuses writes.
         if (stored.lsn === state.position?.lsn && !stored.completeAt) return
@@ -81,6 +83,7 @@ export function createWalStreamActivities(getServices: () => Services, stopping:
           outageCause: undefined,
         })
         ensureBaseBackup(stored)
+        recordNewTimeline(stored)
       }
       const onSlotChecked = (warning: string | undefined) => publish({ slotWarning: warning && redact(warning) })
       const onSlow = () => publish({ slowAt: new Date().toISOString() })
@@ -259,6 +262,22 @@ async function watchServer(
   // A server that does not answer keeps its last problems. The receiver reports that it is down.
   do await probe(getServices()).catch(() => {})
   while (await delay(SERVER_PROBE_MS, true, { signal, ref: false }).catch(() => false))
+}
+
+/**
+ * Returns a function that records each new timeline in the background, whoever has promoted the server. That marks the
+ * backups which were taken during the writes that the promotion has discarded.
+ */
+function createTimelineRecorder(getServices: () => Services, source: string) {
+  let last = { timeline: 1, dueAt: Number.POSITIVE_INFINITY }
+  return ({ timeline }: StreamedPosition): void => {
+    if (timeline === last.timeline && performance.now() < last.dueAt) return
+    const attempt = { timeline, dueAt: Number.POSITIVE_INFINITY }
+    last = attempt
+    void recordTimeline(getServices(), source, AbortSignal.timeout(STALL_MS.first), 'promotion').then((warnings) => {
+      if (warnings.length > 0) attempt.dueAt = performance.now() + RETRY_MS.record
+    })
+  }
 }
 
 /** Returns a function that runs `backUpAfterGap` in the background for each new range of WAL, until that has a backup. */

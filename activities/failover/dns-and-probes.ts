@@ -4,6 +4,7 @@ import {
   type FenceSummary,
   type FirstWriteSummary,
   listFindings,
+  type LostWritesNotice,
   type TrafficSummary,
 } from '../../src/contract/failover.ts'
 import { errors } from '../../src/core/errors.ts'
@@ -22,6 +23,7 @@ import { describeArchivedWal } from './describe-archived-wal.ts'
 import { createPlanStepActivities } from './plan-steps.ts'
 import type { Services } from '../runtime/services.ts'
 import { createSiteActivities, getFailoverGroup, type SiteJob, type SiteRef } from './resolve-site.ts'
+import { recordLostWrites } from './record-lost-writes.ts'
 import { probePorts } from './signs-of-life.ts'
 import { resolveObjectives } from '../../src/config/objectives.ts'
 import { listGroupSources } from '../../src/config/sites.ts'
@@ -54,6 +56,8 @@ export function createFailoverActivities(services: Services) {
       )
       return { ...plan, checks: [...plan.checks, ...checks], text: [...plan.text, ...listFindings(checks)] }
     }),
+
+    recordLostWrites: withContext((notice: LostWritesNotice, { signal }) => recordLostWrites(services, notice, signal)),
 
     probePorts: withContext(({ group: name }: { group: string }, { signal }) => {
       const group = getFailoverGroup(config, name)

@@ -125,12 +125,12 @@ const REBUILD_STEPS = {
       () => undefined,
       (error: unknown) => `Cannot archive the last WAL of ${site.name}: ${messageOf(error)}`,
     )
-    const sink = await createLostWritesSink(job, fork.lsn)
+    const { sink, location } = await createLostWritesSink(job, fork.lsn)
 
     // The site usually has all of that WAL, so an unreadable archive counts as an empty one.
     const { fetch } = openGroupArchive(services, group, primary)
     const archiveGet: ArchiveGet = archive?.get ?? ((name, into) => fetch(name, into).catch(() => false))
-    const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet, onProgress }))
+    const lost = toLostWrites(await exportLostWrites({ old: site, fork, sink, archiveGet, onProgress }), location)
     return warning === undefined
       ? lost
       : { ...lost, warnings: [...(lost.warnings ?? []), ...toWarnings('wal-missing', warning)] }
@@ -250,15 +250,20 @@ async function archivePendingWal(
   if (push) await archiveReadyFiles(site, push, known)
 }
 
-function toLostWrites(report: LostWritesReport): LostWrites {
+function toLostWrites(report: LostWritesReport, location: LostWrites['location']): LostWrites {
   if (report.unknown) return { known: false, reason: report.reason, ...EMPTY_EXPORT }
-  const { transactions, files, bytes, warnings } = report
+  const { transactions, files, bytes, warnings, firstAt, lastAt } = report
   const tables = report.tables.map(({ database, name, rows, deletes }) => ({
     name: `${database}.${name}`,
     rows,
     deletes,
   }))
-  return { known: true, transactions, tables, exported: files, bytes, warnings }
+  return {
+    ...{ known: true, transactions, tables, exported: files, bytes, warnings },
+    location: files.length > 0 ? location : undefined,
+    period:
+      firstAt && lastAt ? { from: new Date(firstAt).toISOString(), to: new Date(lastAt).toISOString() } : undefined,
+  }
 }
 
 async function findOldDataDir(site: Site): Promise<string | undefined> {
@@ -278,12 +283,17 @@ async function createLostWritesSink({ services, group, signal, onProgress }: Sit
     throw errors.configInvalid('Cannot store the exported rows: the failover group has no source', {
       next: 'set failoverGroups.<group>.source to a postgres-physical source',
     })
-  return createArtifactSink({
-    store: await services.store(getSourceConfig(config, source).repository),
+  const location = {
+    repository: getSourceConfig(config, source).repository,
     prefix: lostWritesPrefix(source, lsn, new Date()),
+  }
+  const sink = createArtifactSink({
+    store: await services.store(location.repository),
+    prefix: location.prefix,
     attempt: 1,
     recipients: listRecipients(config.encryption),
     signal,
     onProgress,
   })
+  return { sink, location }
 }

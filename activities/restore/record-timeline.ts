@@ -1,7 +1,8 @@
 /**
- * Records the new timeline of a cluster that was restored in place. Until its next backup, nothing else in the catalog
- * shows the fork.
+ * Records the new timeline of a cluster after a restore in place or a failover. Until its next backup, nothing else in
+ * the catalog shows the fork.
  */
+import { isDeepStrictEqual } from 'node:util'
 import { listPostgresSources, listSourceRepositories } from '../../src/config/lookup.ts'
 import { messageOf } from '../../src/core/errors.ts'
 import { getBranchKey, markForks } from '../../src/core/points/forked-history.ts'
@@ -20,7 +21,12 @@ const START_TIME_SQL = 'select extract(epoch from pg_postmaster_start_time())::t
  *
  * @returns Warnings. Never throws, because the restore has already succeeded.
  */
-export async function recordTimeline(services: Services, source: string, signal: AbortSignal): Promise<string[]> {
+export async function recordTimeline(
+  services: Services,
+  source: string,
+  signal: AbortSignal,
+  reason = 'restore in place',
+): Promise<string[]> {
   const warn = (name: string) => (error: unknown) => [
     `Cannot record the new timeline for ${name}, so a restore may default to discarded data: ${messageOf(error)}. Take a backup now: holdfast backup ${name}`,
   ]
@@ -29,35 +35,42 @@ export async function recordTimeline(services: Services, source: string, signal:
 
   const recordForAll = async () => {
     const connection = await services.liveConnection(source)
-    const position = await withClient(connection, { signal }, (client) =>
-      readTimelinePosition(client, connection, signal),
-    )
-    if (!position) return []
-    const sighting = { ...position, at: new Date().toISOString() }
+    const sighting = await readSighting(connection, signal)
+    if (!sighting) return []
     const startTime = await readStartTime(source)
 
     // A copy of a cluster has the same system identifier. Its restore says nothing about the history of the original.
-    const record = (name: string) =>
-      storeSighting(services, name, sighting, async () => name === source || (await readStartTime(name)) === startTime)
+    const isSameServer = async (name: string) => name === source || (await readStartTime(name)) === startTime
+    const record = (name: string) => storeSighting(services, name, { sighting, reason }, () => isSameServer(name))
     const names = listPostgresSources(services.config).map(([name]) => name)
     return (await Promise.all(names.map((name) => record(name).then(() => [], warn(name))))).flat()
   }
   return recordForAll().catch(warn(source))
 }
 
+/** Returns the current timeline of a server, or undefined if the login may not read it. */
+export async function readSighting(connection: string, signal: AbortSignal): Promise<TimelineSighting | undefined> {
+  const position = await withClient(connection, { signal }, (client) =>
+    readTimelinePosition(client, connection, signal),
+  )
+  return position && { ...position, at: new Date().toISOString() }
+}
+
 /**
  * Adds the record to the repositories of a source. A restore compares all of them, so this throws only if every
  * repository fails.
  */
-async function storeSighting(
+export async function storeSighting(
   services: Services,
   source: string,
-  sighting: TimelineSighting,
-  isSameServer: () => Promise<boolean>,
+  { sighting, reason }: { sighting: TimelineSighting; reason: string },
+  isSameServer = async () => true,
 ) {
   const { scan } = createPointLister(getSourceRepositories(services, source))
-  const isRecorded = ({ sightings = [] }: PointSummary) =>
-    sightings.some((known) => getBranchKey(known) === getBranchKey(sighting))
+  const isSame = (known: Omit<TimelineSighting, 'at'>) =>
+    getBranchKey(known) === getBranchKey(sighting) &&
+    (!sighting.lostWrites || isDeepStrictEqual(known.lostWrites, JSON.parse(JSON.stringify(sighting.lostWrites))))
+  const isRecorded = ({ position, sightings = [] }: PointSummary) => [position ?? [], sightings].flat().some(isSame)
   const store = async (repository: string) => {
     const points = (await scan(repository)).points.filter(({ position }) => position?.systemId === sighting.systemId)
     const last = points.at(-1)
@@ -65,7 +78,7 @@ async function storeSighting(
     // Retention keeps the newest recovery point of the current history until a backup on the new timeline has replaced
     // it.
     const { id } = findNewestPoint(markForks(points, [{ ...last, sightings: [sighting] }])) ?? last
-    const hold = { source, id, held: false, actor: 'holdfast', reason: 'restore in place', at: sighting.at, sighting }
+    const hold = { source, id, held: false, actor: 'holdfast', reason, at: sighting.at, sighting }
     const catalog = await services.catalog(repository, { isPresent: true })
     const mayBeHidden = services.config.asOf !== undefined
     await withRepositoryTimeout(

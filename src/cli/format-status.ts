@@ -26,6 +26,7 @@ import {
   type SourceStatus,
 } from '../monitoring/status/recovery-objectives.ts'
 import type { SourceStats } from '../monitoring/status/growth-stats.ts'
+import { describeLostInterval } from '../history/lost-writes.ts'
 import { describeUnlinked, formatHistory } from '../monitoring/status/source-history.ts'
 import { formatSiteLoss } from '../monitoring/status/site-loss.ts'
 import { formatDifferences } from '../contract/warm-standby.ts'
@@ -144,6 +145,10 @@ export function formatHistories(sources: readonly SourceOverview[]): string[] {
     const loss = dropped ? '' : `; would lose at most ${formatPotentialLoss(status)}`
     return history && points > 0 ? `${source} can go back to ${formatHistory(history, formatTime)}${loss}` : []
   })
+  // The line of a server covers its databases.
+  for (const { source, history } of sources.filter((status) => status.history?.walSource === undefined))
+    for (const interval of history?.lostWrites ?? [])
+      lines.push(`LOST WRITES of ${source}: ${describeLostInterval(source, interval, formatTime)}`)
   const advice = Map.groupBy(sources, ({ walSourceAdvice }) => walSourceAdvice)
   for (const [next, unlinked] of advice)
     if (next) lines.push(`HINT ${describeUnlinked(unlinked.map(({ source }) => source))}: ${next}`)

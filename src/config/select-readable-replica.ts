@@ -21,6 +21,8 @@ import type { FetchableWalArchive } from '../repository/wal/layout.ts'
  * an NFS mount.
  */
 const REPOSITORY_TIMEOUT_SECONDS = 45
+/** How long a read waits for a further copy of a WAL archive, if it has one already. */
+const FURTHER_COPY_SECONDS = 10
 
 /**
  * Waits for a request to a repository, by default up to 45 seconds. The request itself is not cancelled.
@@ -114,16 +116,17 @@ export async function openWalArchive(
    * Opens the WAL archive in the first readable repository, or in every readable repository if `all` is true. Skips
    * repositories that are empty, fail or time out.
    */
-  const openReadable = async ({ all }: { all: boolean }) => {
+  const openReadable = async ({ all, furtherSeconds }: { all: boolean; furtherSeconds?: number }) => {
     const readable: FetchableWalArchive[] = []
     await tryRepositories([own, ...replicas], async (repository) => {
-      const opened = await withRepositoryTimeout(openUnlessEmpty(repository), repository)
+      const seconds = readable.length > 0 ? furtherSeconds : undefined
+      const opened = await withRepositoryTimeout(openUnlessEmpty(repository), repository, seconds)
       if (opened) readable.push(opened)
       return all ? undefined : opened
     })
     return readable
   }
-  const readable = await openReadable({ all: includeReplicas })
+  const readable = await openReadable({ all: includeReplicas, furtherSeconds: FURTHER_COPY_SECONDS })
   const [first] = readable
   if (!first) return open(own)
   const store = readable.length > 1 ? createUnionReader(readable.map((opened) => opened.store)) : first.store

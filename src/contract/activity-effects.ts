@@ -235,6 +235,7 @@ export const ACTIVITY_EFFECTS = {
   openToClients: 'changes-target',
   updateDns: 'changes-target',
   firstWrite: 'changes-target',
+  recordLostWrites: 'adds-records',
   fenceStandby: 'changes-target',
   rewindOldPrimary: 'changes-target',
   recloneOldPrimary: 'changes-target',

@@ -3,6 +3,7 @@
  * must be small and JSON-serializable.
  */
 import type { RecoveryMeasurement } from '../core/measurement.ts'
+import type { LostWritesRecord } from '../core/records/timelines.ts'
 import type { Warning } from '../core/warnings.ts'
 
 /**
@@ -310,9 +311,23 @@ export interface LostWrites {
   tables: { name: string; rows: number; deletes: number }[]
   /** Keys of the repository objects to which the lost rows were exported. */
   exported: string[]
+  /** The repository of these objects, and their common prefix. Absent if no rows were exported. */
+  location?: { repository: string; prefix: string }
+  /** The times (ISO 8601) of the first and the last lost commit. */
+  period?: { from: string; to: string }
   bytes: number
   /** Describes the writes that could not be exported. Absent if the export is complete. */
   warnings?: Warning[]
+}
+
+/** Says where the exported rows of lost writes are, and how to read them. */
+export const describeExport = ({ repository, prefix }: NonNullable<LostWrites['location']>): string =>
+  `The repository ${repository} has their rows below ${prefix}, as one CSV file for each table. To read a file: age -d -i IDENTITY_FILE FILE | zstd -d`
+
+/** The input of the activity that records lost writes. `site` is the old primary, and `primary` the new one. */
+export interface LostWritesNotice extends Pick<LostWritesRecord, 'group' | 'site' | 'rebuild'> {
+  primary: string
+  period?: LostWrites['period']
 }
 
 /** The report of a completed failback, which first rebuilds the original primary as a standby. */

@@ -42,6 +42,14 @@ export interface Snapshots<C> {
  */
 export type StoredPointLister = () => Promise<{ label?: string; readManifest(): Promise<Manifest | undefined> }[]>
 
+/** Says how the recovery windows of an archive are read. */
+export interface WindowOptions {
+  /** If true, the result may miss a gap that has appeared in older WAL within the last day. */
+  canUseCache?: boolean
+  /** If true, the WAL in the archive's replicas counts too, as it does in a recovery. */
+  includeReplicas?: boolean
+}
+
 /** The destination of streamed WAL, and the callbacks that report on the stream. */
 export interface WalStreamRequest {
   archive: WritableWalArchive
@@ -92,12 +100,7 @@ export interface PointInTime<C> {
    * @param listPoints - Lists the stored recovery points, at which windows can start. If omitted, an engine with its
    *   own repository counts all backups in that repository.
    */
-  window?(
-    source: SourceContext<C>,
-    listPoints?: StoredPointLister,
-    /** If true, the result may miss a gap that has appeared in older WAL within the last day. */
-    canUseCache?: boolean,
-  ): Promise<RecoveryWindows>
+  window?(source: SourceContext<C>, listPoints?: StoredPointLister, options?: WindowOptions): Promise<RecoveryWindows>
   /**
    * Asks the live server whether it archives its WAL. Returns the reason if it does not. Throws if the server cannot be
    * reached.

@@ -1,10 +1,12 @@
 /** Marks the recovery points that the WAL archives of their source show to be on an abandoned timeline. */
 import { mapConcurrently } from '../util/concurrency/parallel.ts'
-import { listManifestRepositories } from '../config/lookup.ts'
+import { getSourceConfig, listManifestRepositories } from '../config/lookup.ts'
+import type { Config } from '../config/schema.ts'
 import type { SourceConfig } from '../config/sections/sources.ts'
 import type { WalInspections } from '../contract/recovery-windows.ts'
 import { markArchivedForks } from '../core/points/forked-history.ts'
 import type { PointSummary } from '../core/records/schemas.ts'
+import { getTraits } from '../drivers/registry.ts'
 import { type LocatedPoint, type PointListing, listRecoveryPoints } from './list-points.ts'
 import { type CollectorOptions, createWalInspector } from './recovery-windows.ts'
 
@@ -20,6 +22,15 @@ export function markListedPoints(
   const archives = Object.values(inspections).flatMap(({ wal }) => (wal?.newestTimeline ? wal : []))
   if (archives.length === 0) return points.filter(isOwn)
   return markArchivedForks(points.filter(isOwn), [...byRepository.values()].flat().filter(isOwn), archives)
+}
+
+/**
+ * Returns the source whose WAL archive must be read to learn of a new timeline of `source`. The dumps of a streamed
+ * server need no archive, because its receiver records each new timeline with them.
+ */
+export function getEvidenceSource(config: Config, source: string): string {
+  const { walSource = source } = getTraits(getSourceConfig(config, source))
+  return getTraits(getSourceConfig(config, walSource)).streamedArchive === undefined ? walSource : source
 }
 
 /**

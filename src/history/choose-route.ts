@@ -39,17 +39,20 @@ const END_REASONS: Record<HistoryWindow['endReason'], (end: string) => string> =
 const NO_WINDOW = 'no base backup of this database has its WAL'
 
 /** Returns the reason why a window ends, as a clause about the WAL. */
-export const describeWindowEnd = ({ endReason, to }: HistoryWindow): string => END_REASONS[endReason](to.time)
+export const describeWindowEnd = ({ endReason, to, replica }: HistoryWindow): string =>
+  endReason === 'last-commit' && replica !== undefined
+    ? `it was read from the replica ${replica}, which ends with the last replication, and may lack later commits`
+    : END_REASONS[endReason](to.time)
 
 /**
  * Returns the route that leads closest to `time` (ISO 8601) without passing it, or undefined if there is none.
  *
- * @param timeline - Considers only the WAL of this timeline.
+ * @param timeline - Considers only the history of this timeline, with its discarded commits.
  */
 export function chooseRoute(history: RecoveryHistory, time: string, timeline?: number): RecoveryRoute | undefined {
   const at = Date.parse(time)
-  const point = findPointBefore(history.points, at)
-  const windows = history.windows.filter((window) => window.timeline === (timeline ?? window.timeline))
+  const { points, windows } = timeline === undefined ? history : selectTimeline(history, timeline)
+  const point = findPointBefore(points, at)
   const begun = windows.filter(({ from }) => Date.parse(from.time) <= at)
   const window = begun.findLast((candidate) => at <= getWindowEnd(candidate)) ?? findLastWindow(begun)
   const reach = (dataTime: number) => ({
@@ -78,6 +81,17 @@ export function chooseRoute(history: RecoveryHistory, time: string, timeline?: n
   const shortfall = history.problem ?? (hasWal && !isExpected ? reason : undefined)
   return { point, ...reach(pointTime), isVerified: point.verified, seconds: history.pointSeconds, shortfall }
 }
+
+function selectTimeline({ points, windows, abandonedWindows }: RecoveryHistory, timeline: number) {
+  const isOwn = (window: HistoryWindow) => window.timeline === timeline
+  const abandoned = abandonedWindows.filter(isOwn)
+  return {
+    points: points.filter(({ position }) => (position?.timeline ?? timeline) <= timeline),
+    windows: [...windows.filter((window) => isOwn(window) && !abandoned.some(isSameRange(window))), ...abandoned],
+  }
+}
+
+const isSameRange = (a: HistoryWindow) => (b: HistoryWindow) => a.systemId === b.systemId && a.to.wal === b.to.wal
 
 /**
  * Returns a warning if the WAL of `window` at `time` (ISO 8601) may be that of a server which the database had left.

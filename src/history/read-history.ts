@@ -4,6 +4,7 @@ import type { Config } from '../config/schema.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { listWalSourceCandidates, proposeWalSource } from '../config/wal-source.ts'
 import { messageOf } from '../core/errors.ts'
+import { markArchivedForks } from '../core/points/forked-history.ts'
 import { findNewestPoint, findNewestVerified } from '../core/points/selection-rules.ts'
 import type { PointSummary } from '../core/records/schemas.ts'
 import { getTraits } from '../drivers/registry.ts'
@@ -51,7 +52,8 @@ export async function readHistory(
 
   // The other workers, and the receiver, know only the present state of a repository.
   const isLocal = host !== undefined && getTraits(getSourceConfig(config, walSource ?? source)).engineRepositories
-  const request = { skipsArchiver: true, withPosition: true, isOffline: Boolean(config.asOf || isLocal) }
+  const isOffline = Boolean(config.asOf || isLocal)
+  const request = { skipsArchiver: true, withPosition: true, includeReplicas: true, isOffline }
   let serverProblem: string | undefined
   const readTakeover = async () => {
     const name = repository ?? getSourceConfig(config, source).repository
@@ -74,6 +76,7 @@ export async function readHistory(
   return buildHistory({
     ...own,
     ...found,
+    points: server && wal ? markArchivedForks(own.points, own.points, [wal]) : own.points,
     server,
     mismatch,
     dropped: findDrop(config, source),

@@ -4,9 +4,10 @@
  */
 import { findCompleteTime, findStreamedEnd, type ObservedWindows } from '../contract/recovery-windows.ts'
 import { isRegularBackup } from '../core/points/ids.ts'
-import { findNewestVerified, newestFirst } from '../core/points/selection-rules.ts'
+import { newestFirst } from '../core/points/selection-rules.ts'
 import { getDataTime, type PointSummary } from '../core/records/schemas.ts'
 import { getWindowEnd, type RecoveryWindow } from '../core/wal/pitr-plan.ts'
+import { type LostInterval, listLostIntervals } from './lost-writes.ts'
 
 /** A range in which WAL recovers every moment of a source. All times are ISO 8601. */
 export interface HistoryWindow extends RecoveryWindow {
@@ -26,6 +27,8 @@ export interface HistoryWindow extends RecoveryWindow {
   droppedBy?: string
   /** The OID that the database had, if a backup has recorded it. */
   oid?: number
+  /** Set if the WAL was read from this replica repository, which may lack the end of the archive. */
+  replica?: string
 }
 
 /** A database that is not in the cluster whose WAL its `walSource` stores. Both fields are system identifiers. */
@@ -47,6 +50,12 @@ export interface RecoveryHistory {
   bases: readonly PointSummary[]
   /** Sorted by their ends. */
   windows: HistoryWindow[]
+  /** The windows of the whole server, and whether a gap or damage lies between them. */
+  server: { windows: HistoryWindow[]; isBroken: boolean }
+  /** The windows of abandoned timelines, with their discarded commits. Only a request that names a timeline uses them. */
+  abandonedWindows: HistoryWindow[]
+  /** The writes that a failover or a restore in place has discarded, oldest first. */
+  lostWrites: LostInterval[]
   /** The periods (ISO 8601) whose WAL has passed a replay. Any other WAL is only stored. */
   replayed: { from: string; to: string }[]
   /** The reason why the WAL cannot be read. */
@@ -82,23 +91,41 @@ export const isOfCluster = ({ position }: PointSummary, systemId: string | undef
 export function buildHistory(input: HistoryInput): RecoveryHistory {
   const { source, points, wal, server, problem, pointSeconds, takeoverAt } = input
   const bases = server?.points ?? points
-  const ofServer = wal ? listServerWindows(wal).flatMap((window) => omitDamage(window, bases)) : []
-  const windows = server
-    ? ofServer
-        .flatMap((window) => limitToDatabase(window, input))
-        .flatMap((window) => omitOtherClusters(window, points))
-    : ofServer
+  const keepIntact = (all: HistoryWindow[]) => all.flatMap((window) => omitDamage(window, bases)).sort(byEnd)
+  const keepOwn = (all: HistoryWindow[]) =>
+    server
+      ? all
+          .flatMap((window) => limitToDatabase(window, input))
+          .flatMap((window) => omitOtherClusters(window, points))
+          .sort(byEnd)
+      : all
+
+  const ofServer = keepIntact(wal ? listServerWindows(wal) : [])
+  const isBroken = wal?.gaps.some(({ expired }) => !expired) || ofServer.some(({ endReason }) => endReason === 'damage')
   return {
     ...{ source, points, walSource: server?.source, bases, problem, pointSeconds, takeoverAt },
-    windows: windows.sort((a, b) => getWindowEnd(a) - getWindowEnd(b) || a.timeline - b.timeline),
+    windows: keepOwn(ofServer),
+    server: { windows: ofServer, isBroken },
+    abandonedWindows: keepOwn(keepIntact(wal ? listAbandonedWindows(wal) : [])),
+    lostWrites: listLostIntervals([...points, ...(server?.points ?? [])], wal?.windows),
     mismatch: input.mismatch ?? findStoredMismatch(input),
     replayed: listReplayedPeriods(bases),
     walSeconds: estimateWalSeconds(input),
   }
 }
 
+const byEnd = (a: HistoryWindow, b: HistoryWindow): number =>
+  getWindowEnd(a) - getWindowEnd(b) || a.timeline - b.timeline
+
+function listAbandonedWindows(wal: ObservedWindows): HistoryWindow[] {
+  const abandoned = wal.windows.filter(({ discarded, replacedAt }) => discarded || replacedAt !== undefined)
+  return abandoned.flatMap(({ replacedAt: _, ...window }) =>
+    listServerWindows({ ...wal, windows: [window], newestTimeline: undefined }),
+  )
+}
+
 function listServerWindows(wal: ObservedWindows): HistoryWindow[] {
-  const { windows, gaps, newestTimeline } = wal
+  const { windows, gaps, newestTimeline, replica } = wal
   return windows
     .filter(({ isBackupOnly }) => !isBackupOnly)
     .map((window) => {
@@ -110,6 +137,7 @@ function listServerWindows(wal: ObservedWindows): HistoryWindow[] {
       const end = Math.max(getWindowEnd(window), Date.parse(findStreamedEnd(wal, window)?.lastCommitAt ?? '') || 0)
       return {
         ...window,
+        replica,
         to: { ...window.to, time: toIso(end) },
         completeAt: toIso(Math.max(end, findCompleteTime(wal, window))),
         endReason: isReplaced || window.replacedAt ? 'replaced' : hasGap ? 'gap' : 'last-commit',
@@ -214,8 +242,13 @@ function listSightings(window: HistoryWindow, { points, server, dropped, wal }: 
 
   // A dump that was recovered from WAL has no position, so its moment shows its cluster.
   const isInWindow = (at: number) => Date.parse(window.from.time) <= at && at <= getWindowEnd(window)
+  // A backup of another history says nothing about the databases of this one.
+  const isInHistory = (point: PointSummary) => {
+    const { timeline = window.timeline } = point.position ?? {}
+    return isOfCluster(point, systemId) && (timeline >= window.timeline || point.fork?.state !== 'abandoned')
+  }
   const dumps = points.filter((point) =>
-    point.kind === 'recovered' ? isInWindow(Date.parse(getDataTime(point))) : isOfCluster(point, systemId),
+    point.kind === 'recovered' ? isInWindow(Date.parse(getDataTime(point))) : isInHistory(point),
   )
   const sightings: Sighting[] = dumps.map((dump) => ({
     at: Date.parse(getDataTime(dump)),
@@ -223,7 +256,7 @@ function listSightings(window: HistoryWindow, { points, server, dropped, wal }: 
     oid: dump.databases?.[0]?.oid,
   }))
   for (const base of server?.points ?? []) {
-    if (!base.databases || name === undefined || !isOfCluster(base, systemId)) continue
+    if (!base.databases || name === undefined || !isInHistory(base)) continue
     const found = base.databases.find((database) => database.name === name)
     sightings.push({ at: Date.parse(base.completedAt), exists: found !== undefined, oid: found?.oid })
   }
@@ -260,18 +293,6 @@ function estimateWalSeconds({ points, pointSeconds, server }: HistoryInput): num
   const dump = points.toSorted(newestFirst).find((point) => isRegularBackup(point) && point.parents.length === 0)
   if (!dump || replaySeconds === undefined || pointSeconds === undefined) return undefined
   return replaySeconds + (Date.parse(dump.completedAt) - Date.parse(dump.createdAt)) / 1000 + pointSeconds
-}
-
-/**
- * Returns the seconds of writes that a recovery from the WAL would lose if the server failed at `now` (epoch
- * milliseconds). Returns undefined without a window, without a verified base backup of its cluster, or if the database
- * is on another cluster.
- */
-export function estimateWalLoss({ windows, bases, mismatch }: RecoveryHistory, now: number): number | undefined {
-  const last = findLastWindow(windows)
-  if (!last || mismatch || !findNewestVerified(bases.filter((base) => isOfCluster(base, last.systemId))))
-    return undefined
-  return Math.max(0, now - Date.parse(last.completeAt)) / 1000
 }
 
 /**

@@ -25,7 +25,6 @@ import type { Source } from '../drivers/source.ts'
 import { callPeer } from '../util/network/circuit-breaker.ts'
 import { withoutWatchdog } from '../util/concurrency/watchdog.ts'
 import type { StoredPointLister } from '../driver-kit/capabilities.ts'
-import { tryRepositories } from '../repository/try-repositories.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { createArchiverProbe, type LiveDrivers } from './archiver-failures.ts'
 import { countWorkers } from '../temporal/task-queues.ts'
@@ -33,7 +32,6 @@ import { getTraits } from '../drivers/registry.ts'
 import type { CatalogProvider } from '../repository/catalog/catalog.ts'
 import { findWalStream, readStreamHealth, type StreamHealth } from '../temporal/wal-streams.ts'
 import type { WalStream } from '../contract/wal-stream.ts'
-import { indexPoints } from '../core/points/point-index.ts'
 import type { Manifest } from '../core/records/schemas.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
@@ -65,8 +63,8 @@ export const WAL_CACHE_MS = 600_000
 const MINUTE_MS = 60_000
 
 /**
- * Returns a function that lists the recovery points of a source in the first of `repositories` that can be read. The
- * function throws the error of the first repository if none can.
+ * Returns a function that lists the recovery points of a source in all `repositories` that can be read. One of them may
+ * have been emptied. The function throws the error of the first repository if none can be read.
  *
  * @param manifests - Keeps the manifests of the listed recovery points between calls, by ID.
  */
@@ -78,20 +76,29 @@ export const createStoredPointLister =
     manifests = new Map<string, Manifest | undefined>(),
   ): StoredPointLister =>
   async () => {
-    const { found, failures } = await tryRepositories(repositories, async (repository) => {
+    const list = async (repository: string) => {
       const catalog = await services.catalog(repository)
       const request = catalog.scan(source)
       const { points } = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
-      for (const id of manifests.keys()) if (!indexPoints(points).has(id)) manifests.delete(id)
-      const read = async (id: string) =>
+      return points.map(({ id, label }) => ({ id, label, catalog }))
+    }
+    const listings = await Promise.allSettled(repositories.map(list))
+    if (listings.every((listing) => listing.status === 'rejected'))
+      throw (
+        listings[0]?.reason ??
+        errors.storeUnreachable(`Cannot list the recovery points of ${source}: none of its repositories can be read`)
+      )
+
+    const found = listings.flatMap((listing) => (listing.status === 'fulfilled' ? listing.value : []))
+    const copies = Map.groupBy(found, ({ id }) => id)
+    for (const id of manifests.keys()) if (!copies.has(id)) manifests.delete(id)
+    return [...copies.values()].flatMap(([first]) => {
+      if (!first) return []
+      const { id, label, catalog } = first
+      const readManifest = async () =>
         manifests.set(id, manifests.get(id) ?? (await catalog.findManifest(source, id))).get(id)
-      return points.map(({ id, label }) => ({ label, readManifest: () => read(id) }))
+      return { label, readManifest }
     })
-    if (found) return found
-    throw (
-      failures[0]?.error ??
-      errors.storeUnreachable(`Cannot list the recovery points of ${source}: none of its repositories can be read`)
-    )
   }
 
 type ServerState = Pick<WalInspection, 'archiverFailure' | 'serverProblems'>
@@ -252,6 +259,8 @@ interface InspectionRequest {
   withPosition?: boolean
   /** True for the routine status, which may take the middle of a long archive from a cached listing. */
   canUseCache?: boolean
+  /** If true, all copies of an archive count as one, as they do in a recovery. */
+  includeReplicas?: boolean
   /** The end of the last run that may have found or closed a gap. A result from before that run is not reused. */
   changedAt?: string
   /**
@@ -275,9 +284,14 @@ function markReplacedWindows(
   const { systemId } = lastWindows.toSorted((a, b) => Date.parse(a.from.time) - Date.parse(b.from.time)).at(-1) ?? {}
   const isOfCurrentCluster = (window: RecoveryWindow) => window.systemId === systemId
   const current = timeline || Math.max(0, ...lastWindows.filter(isOfCurrentCluster).map((window) => window.timeline))
-  for (const window of Object.values(marked).flatMap(({ wal }) => wal?.windows.filter(isOfCurrentCluster) ?? []))
-    if (window.timeline < current)
-      window.replacedAt = (window.timeline === current - 1 && switchedAt) || window.from.time
+  for (const { windows, newestTimeline } of Object.values(marked).flatMap(({ wal }) => wal ?? []))
+    for (const window of windows.filter((one) => isOfCurrentCluster(one) && one.timeline < current)) {
+      // An archive that has the current timeline shows exactly which commits of an earlier one were discarded.
+      const { commits, from } = window.discarded ?? { commits: 0 }
+      const isForkKnown = (newestTimeline?.timeline ?? 0) >= current && commits !== undefined
+      if (!isForkKnown) window.replacedAt = (window.timeline === current - 1 && switchedAt) || window.from.time
+      else if (from) window.replacedAt = new Date(Date.parse(from) - 2).toISOString()
+    }
   return marked
 }
 
@@ -311,16 +325,19 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   const readArchive = (
     source: string,
     repositories: string[],
-    { now, unusable = [], canUseCache }: InspectionRequest,
+    { now, unusable = [], canUseCache, includeReplicas }: InspectionRequest,
   ): Promise<WalInspections> => {
     const catalogs = listSourceRepositories(getSourceConfig(config, source)).filter((name) => !unusable.includes(name))
     // Without sites, it does not matter which repository has the WAL.
-    const isSeparate = listSiteNames(config).length > 0
+    const isSeparate = listSiteNames(config).length > 0 && !includeReplicas
     return inspectEach(isSeparate ? repositories : repositories.slice(0, 1), (repository) => {
       const open = () => services.repositoryDriver(source, undefined, undefined, isSeparate ? repository : undefined)
       const listed = isSeparate && catalogs.includes(repository) ? [repository] : catalogs
       const listPoints = createStoredPointLister(services, source, listed, manifests.get(source))
-      return inspect(async () => (await open()).pointInTime?.window?.(listPoints, canUseCache), now)
+      return inspect(
+        async () => (await open()).pointInTime?.window?.(listPoints, { canUseCache, includeReplicas }),
+        now,
+      )
     })
   }
 
@@ -338,8 +355,8 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
   }
 
   const readCached = async (source: string, request: InspectionRequest): Promise<WalInspections> => {
-    const { now = Date.now(), unusable = [], changedAt } = request
-    const key = [changedAt, ...unusable.toSorted()].join()
+    const { now = Date.now(), unusable = [], changedAt, includeReplicas } = request
+    const key = [changedAt, includeReplicas, ...unusable.toSorted()].join()
     const cached = cache.get(source)
     if (cached?.key === key && now < cached.expiresAt) return cached.found
 
@@ -376,7 +393,7 @@ export function createWalInspector(options: CollectorOptions, hostCacheMs = MINU
 
     // The position says nothing about a replica.
     const own = locateWal(getSourceConfig(config, source))?.all[0] ?? ''
-    if (health?.position && found[own]?.wal)
+    if (health?.position && found[own]?.wal && found[own].wal.replica === undefined)
       found[own] = { ...found[own], wal: { ...found[own].wal, streamed: health.position } }
     return findSourceGroup(config, source) ? markReplacedWindows(found, request.group) : found
   }

@@ -2,7 +2,7 @@
  * Implements reads that try several repositories in order until one has the data. Drivers use this module, so it must
  * not import the configuration.
  */
-import { HoldfastError, isIntegrityError } from '../core/errors.ts'
+import { HoldfastError, hasErrorCode, isIntegrityError } from '../core/errors.ts'
 import { compareKeys, type ObjectInfo, type StoreReader } from './stores/store.ts'
 import type { FetchableWalArchive } from './wal/layout.ts'
 
@@ -65,21 +65,46 @@ export async function readWalWithFallback<T>(
 }
 
 /**
- * Returns a reader that takes each object from the first store that has it, and merges the listings. Errors other than
- * NOT_FOUND are thrown without a fallback.
+ * Returns a reader that takes each object from the first store that has it, and merges the listings. An error of the
+ * first store is thrown without a fallback, unless it is NOT_FOUND. Any other store that fails is left out, unless a
+ * listing has shown the requested object only there: a replay would take that object's absence for the end of the WAL.
  */
 export function createUnionReader(stores: readonly StoreReader[]): StoreReader {
-  const isMissing = ({ code }: HoldfastError) => code === 'NOT_FOUND'
+  const failed = new Set<StoreReader>()
+  const listedIn = new Map<string, StoreReader>()
+
+  async function ask<T>(store: StoreReader, key: string, request: () => Promise<T>): Promise<T | undefined> {
+    const isNeeded = store === stores[0] || listedIn.get(key) === store
+    if (!isNeeded && failed.has(store)) return undefined
+    try {
+      return await request()
+    } catch (error) {
+      if (isNeeded || !(error instanceof HoldfastError) || hasErrorCode(error, 'NOT_FOUND', 'CANCELLED')) throw error
+      failed.add(store)
+      return undefined
+    }
+  }
+  const find = <T>(key: string, request: (store: StoreReader) => Promise<T>) =>
+    tryRepositories(
+      stores,
+      (store) => ask(store, key, () => request(store)),
+      ({ code }) => code === 'NOT_FOUND',
+    )
+
   return {
     async *list(prefix) {
       const objects = new Map<string, ObjectInfo>()
       for (const store of stores)
-        for await (const info of store.list(prefix)) if (!objects.has(info.key)) objects.set(info.key, info)
+        for (const info of (await ask(store, prefix, () => Array.fromAsync(store.list(prefix)))) ?? []) {
+          if (objects.has(info.key)) continue
+          objects.set(info.key, info)
+          if (store !== stores[0]) listedIn.set(info.key, store)
+        }
       yield* [...objects.values()].sort((a, b) => compareKeys(a.key, b.key))
     },
-    head: async (key) => (await tryRepositories(stores, (store) => store.head(key), isMissing)).found,
+    head: async (key) => (await find(key, (store) => store.head(key))).found,
     async get(key, options) {
-      const { found, failures } = await tryRepositories(stores, (store) => store.get(key, options), isMissing)
+      const { found, failures } = await find(key, (store) => store.get(key, options))
       if (found) return found
       throw failures[0]?.error
     },

@@ -15,6 +15,7 @@ import type { Manifest, PointSummary } from '../core/records/schemas.ts'
 import { listPointWarnings, newestFirst } from '../core/points/selection-rules.ts'
 import { describeVerificationFailure } from '../core/points/verification-failures.ts'
 import { type Warning, toWarnings } from '../core/warnings.ts'
+import { listLostIntervals, warnOfLostWrites } from '../history/lost-writes.ts'
 import { parsePointKey } from '../repository/catalog/layout.ts'
 import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 import { type CatalogProblem, needsUpgrade } from '../repository/catalog/signed-records.ts'
@@ -57,10 +58,19 @@ export async function chooseBaseBackup(lister: PointLister, target: PitrTarget, 
     isExpected: ({ code }) => code === 'TARGET_OUT_OF_RANGE',
   })
 
+  const addWarning = (warning: string) => ({
+    ...found,
+    fallbackWarning: [found.fallbackWarning ?? [], warning].flat().join('. '),
+  })
+
   // Unlike a copy, each pgBackRest repository can have WAL that the others lack.
-  if (unread.length === 0 || lister.inspectWal) return found
-  const warning = `Cannot read ${unread.join(' or ')}, which may have later WAL or a newer timeline. This recovery follows timeline ${found.timeline}`
-  return { ...found, fallbackWarning: [found.fallbackWarning ?? [], warning].flat().join('. ') }
+  if (unread.length > 0 && !lister.inspectWal)
+    return addWarning(
+      `Cannot read ${unread.join(' or ')}, which may have later WAL or a newer timeline. This recovery follows timeline ${found.timeline}`,
+    )
+  return target.endOfLog && found.fallbackWarning !== undefined && lister.inspectWal
+    ? addWarning('The WAL of a replica ends with its last replication, and may lack later commits')
+    : found
 }
 
 async function selectInRepository(
@@ -115,6 +125,7 @@ async function selectInRepository(
       point === nearest.point ? undefined : `${nearest.point.id} is newer, but was not used: ${failure}`,
     ),
     ...listPointWarnings(point, points),
+    ...(target.time && !target.timeline ? warnOfLostWrites(listLostIntervals(points), target.time) : []),
     ...warnIfUntrusted(problems, repository),
     ...checkNewerPoints(problems, point.id),
   ]

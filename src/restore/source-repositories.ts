@@ -8,6 +8,7 @@ import type { Source } from '../drivers/source.ts'
 import type { Catalog } from '../repository/catalog/catalog.ts'
 import type { Store } from '../repository/stores/store.ts'
 import type { OpenedServices } from '../history/opened-services.ts'
+import { getEvidenceSource } from '../history/archived-timelines.ts'
 import { type CollectorOptions, createWalInspector } from '../history/recovery-windows.ts'
 import { withRepositoryTimeout } from '../config/select-readable-replica.ts'
 import { getTraits } from '../drivers/registry.ts'
@@ -62,7 +63,9 @@ export function openSourceRepositories(
   const inspectWal = async (unusable: string[]) => {
     // The other workers read the present state of a repository.
     const request = { skipsArchiver: true, unusable: [...excluded, ...unusable], isOffline: config.asOf !== undefined }
-    return Object.values(await createWalInspector(options)(source, request)).map(({ wal }) => wal)
+    return Object.values(await createWalInspector(options)(getEvidenceSource(config, source), request)).map(
+      ({ wal }) => wal,
+    )
   }
   return {
     source,

@@ -4,6 +4,7 @@ import {
   describeReplicas,
   type FailbackReport,
   type FailoverReport,
+  describeExport,
   type LostWrites,
   type StandbyReport,
   type SwitchReport,
@@ -312,9 +313,10 @@ const formatOldDataDir = (site: string, kept: string | undefined): string | unde
   kept && `the old data of ${site} is kept in ${kept}: delete it when it is no longer needed`
 
 /** Lists what the lost writes have changed, and the objects that have their rows. */
-const formatLostWrites = ({ tables, exported }: LostWrites): string[] => [
+const formatLostWrites = ({ tables, exported, location }: LostWrites): string[] => [
   ...tables.map(({ name, rows, deletes }) => `lost in ${name}: ${plural(rows, 'row')}, ${plural(deletes, 'delete')}`),
   ...exported.map((key) => `exported ${key}`),
+  ...(location ? [describeExport(location)] : []),
 ]
 
 /** A replica that does not follow is among the warnings. */

@@ -137,9 +137,11 @@ const listSwitchProblems = ({ loss, fenceVerified, fence, notes = [] }: SwitchRe
   ...notes,
 ]
 
-function listLostWrites({ known, transactions, reason, warnings = [] }: LostWrites): Lines {
+function listLostWrites({ known, transactions, period, reason, warnings = [] }: LostWrites): Lines {
   if (!known) return [`The lost writes could not be determined: ${reason}`]
-  const lost = transactions > 0 ? `${plural(transactions, 'transaction')} existed only on the old primary` : undefined
+  const when = period ? `, from ${period.from} to ${period.to}` : ''
+  const lost =
+    transactions > 0 ? `${plural(transactions, 'transaction')} existed only on the old primary${when}` : undefined
   return [lost, ...warnings.map((warning) => `Not exported: ${formatWarning(warning)}`)]
 }
 

@@ -81,6 +81,10 @@ const sourceStatus = z.object({
       walSource: text.optional().describe('the source that has the WAL of this database'),
       windows: z.array(z.object({ from: isoTime, to: isoTime, timeline: z.number(), endReason: text })),
       replayed: z.array(z.object({ from: isoTime, to: isoTime })).describe('any other WAL is only stored'),
+      lostWrites: z
+        .array(z.object({ timeline: z.number(), from: isoTime.optional(), to: isoTime.optional() }))
+        .optional()
+        .describe('the periods whose writes a failover or a restore in place has discarded, or may have'),
     })
     .optional()
     .describe('the periods in which every moment can be recovered'),

@@ -1,4 +1,5 @@
 /** Tests a failover group whose source streams its WAL. The tests build on each other. */
+import { execFileSync } from 'node:child_process'
 import { readFile, rename, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, onTestFinished, test, vi } from 'vitest'
@@ -7,12 +8,19 @@ import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/
 import { approveAs, killServer } from '../../scripts/quickstart/steps-failover.ts'
 import { STREAMING_SETTINGS, startStreaming, streamWal } from '../../scripts/quickstart/streaming.ts'
 import type { PairSite } from '../../scripts/toolbox/pair.ts'
-import type { FailoverPlan, FailoverReport, StandbyReport } from '../../src/contract/failover.ts'
+import {
+  describeExport,
+  type FailoverPlan,
+  type FailoverReport,
+  type StandbyReport,
+} from '../../src/contract/failover.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import { queryRows } from '../../src/postgres/connection/client.ts'
 import type { RecoveryWindows } from '../../src/core/wal/pitr-plan.ts'
 import type { RepositoryConfig } from '../../src/repository/config.ts'
 import { openStore } from '../../src/repository/stores/open.ts'
+import type { PointSummary } from '../../src/core/records/schemas.ts'
+import { readObject } from '../../src/repository/stores/store.ts'
 import { isRunOpen } from '../../src/temporal/runs/control.ts'
 import { findWalStream } from '../../src/temporal/wal-streams.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
@@ -225,6 +233,7 @@ test('a standby that was cut off gets the missing commits from the archive', { t
   expect(await rebuildStandby(east, west)).toMatchObject({ method: 'rewind' })
 })
 
+let amongLost: string
 let beforeFork: { time: string; xid: string; ids: object[] }
 
 test('a failover goes on if the archive cannot be read, and says how to recover its commits', {
@@ -237,6 +246,7 @@ test('a failover goes on if the archive cannot be read, and says how to recover 
   beforeFork = { ids: await listIds(east), time: new Date().toISOString(), xid: String(row?.['xid']) }
   await expect.poll(() => listIds(west), POLL).toEqual(beforeFork.ids)
   const ids = await crashWithLaggingStandby(east, west)
+  amongLost = new Date().toISOString()
   const { identityFile = '' } = stack.config.encryption
   await rename(identityFile, `${identityFile}.away`)
   const handle = await startFailover({ mode: 'unplanned', acceptLoss: true })
@@ -267,12 +277,63 @@ test('a moment before the fork needs no timeline, unlike a later one', { timeout
   expect(discarded.code).toBe('TARGET_AMBIGUOUS')
 })
 
+test('a database of the group can be restored to a time among the lost writes', { timeout: 600_000 }, async () => {
+  const restore = ['restore', 'shop-logical', '--time', amongLost]
+  const { code, next } = await refusal(cli(...restore))
+  expect(code).toBe('TARGET_AMBIGUOUS')
+  const [surviving = '', discarded = ''] = next.match(/timeline=\d+/g) ?? []
+  expect(await restoreIds(...restore, '--target', surviving)).toEqual(beforeFork.ids)
+  expect(await restoreIds(...restore, '--target', discarded)).toHaveLength(beforeFork.ids.length + 3)
+  expect((await holdfast(cli('status'))).stdout).toMatch(
+    /^LOST WRITES of shop: A failover .* The stored WAL has 3 commits.* holdfast standby rebuild shop$/m,
+  )
+})
+
 test('the export and the rewind get the WAL that the old primary has recycled', { timeout: 600_000 }, async () => {
   const { primary: east, standby: west } = stack.pair
   expect(await rebuildStandby(west, east)).toMatchObject({
     method: 'rewind',
     lostWrites: { known: true, transactions: 3 },
   })
+  expect((await holdfast(cli('status'))).stdout).toMatch(/^LOST WRITES .* discarded 3 commits .* has their rows below/m)
+})
+
+test('a restore warns of lost writes that the stored WAL lacks', { timeout: 600_000 }, async () => {
+  const { primary: east, standby: west } = stack.pair
+  await answer(cli('backup', 'shop', '--kind', 'full'))
+  const surviving = await listIds(west)
+  await expect.poll(() => listIds(east), POLL).toEqual(surviving)
+
+  // Neither the standby nor the receiver gets the last commit.
+  const hba = join(west.config.dataDir, 'pg_hba.conf')
+  const rules = await readFile(hba, 'utf8')
+  await writeFile(hba, `host replication all all reject\n${rules}`)
+  await west.query('select pg_reload_conf()')
+  await expect.poll(() => west.query('select pg_terminate_backend(pid) from pg_stat_replication'), POLL).toEqual([])
+  await west.query('insert into writes select max(id) + 1 from writes')
+  const time = new Date().toISOString()
+  await answer(cli('backup', 'shop-logical'))
+  await crash(west)
+  await writeFile(hba, rules)
+  await awaitUnattendedResult(await startFailover({ mode: 'unplanned', acceptLoss: true }))
+
+  const { points } = await answer<{ points: PointSummary[] }>(cli('point', 'list', 'shop-logical'))
+  expect(points.findLast(({ kind }) => kind === 'manual')?.fork).toMatchObject({ state: 'abandoned' })
+  for (const source of ['shop-logical', 'shop']) {
+    const { warnings, instance } = await answer<RestoreReport>(cli('restore', source, '--time', time), 3)
+    expect(warnings).toContainEqual({ id: 'lost-writes', message: expect.stringContaining('standby rebuild shop') })
+    await answer(cli('instance', 'discard', source, instance))
+  }
+
+  // The stock tools read the export, as the result says.
+  const { lostWrites } = await rebuildStandby(east, west)
+  const store = await openStore('hot', stack.config.repositories['hot'] as RepositoryConfig)
+  onTestFinished(() => store.close())
+  const input = await readObject(store, lostWrites.exported.find((key) => key.includes('.writes.')) ?? '')
+  const command = describeExport({ repository: '', prefix: '' }).split(': ').at(-1) ?? ''
+  const script = command.replace('IDENTITY_FILE FILE', stack.config.encryption.identityFile ?? '')
+  const rows = execFileSync('sh', ['-c', script], { input, encoding: 'utf8' })
+  expect(rows).toBe(`id\n${Number(surviving.at(-1)?.['id']) + 1}\n`)
 })
 
 test('a site is cloned if its restore_command cannot deliver the WAL after the rewind', {

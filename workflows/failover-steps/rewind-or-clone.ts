@@ -5,6 +5,7 @@
 import type { LostWrites } from '../../src/contract/failover.ts'
 import { siteWorker } from '../lib/activity-options.ts'
 import { rootFailure, workflowFailure } from '../lib/failure.ts'
+import { recordExport } from './record-lost-writes.ts'
 import { awaitDnsExpiry, awaitStreaming, liftSynchronous, recordEvidence } from './rejoin.ts'
 import { EXPENSIVE_STEP, type GroupJob } from './step-runner.ts'
 import { formatWarning } from '../../src/core/warnings.ts'
@@ -98,7 +99,9 @@ export async function rebuildSite(job: GroupJob, { isDisposable = false } = {}) 
  * Exports the writes that exist only on the site being rebuilt. If the export is incomplete, waits for an operator to
  * retry or skip the step.
  */
-async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to: site, toHost } }: GroupJob) {
+async function exportLostWrites(job: GroupJob) {
+  const { steps, plan } = job
+  const { group, epoch, from: primary, to: site, toHost } = plan
   const skipped = { ...NO_LOST_WRITES, known: false, reason: 'skipped by an operator' }
   let lost: LostWrites = skipped
   const complete = await steps.skippable(
@@ -113,6 +116,7 @@ async function exportLostWrites({ steps, plan: { group, epoch, from: primary, to
     ({ transactions }) => `${transactions} transactions`,
     EXPENSIVE_STEP,
   )
+  await recordExport(job, lost)
   return { lost, isComplete: complete !== undefined }
 }
 

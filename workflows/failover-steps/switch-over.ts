@@ -32,6 +32,7 @@ import {
 import { measureSwitchLoss, type PhaseTimer } from './measure-switch.ts'
 import { PlanSteps } from './plan-steps.ts'
 import { markUnprotected } from './protect-primary.ts'
+import { recordPossibleLoss } from './record-lost-writes.ts'
 import { beginRejoin, liftSynchronous, recordEvidence } from './rejoin.ts'
 import type { SwitchJob } from './step-runner.ts'
 import { joinOtherNodes, recordPromotionOnNodes } from './patroni-nodes.ts'
@@ -229,6 +230,7 @@ async function completeSwitchOver(
   if (rejoined?.isStreaming) await recordEvidence(plan, from, plan.fromHost)
   if (rejoined?.isStreaming) await joinOtherNodes(job, { site: from, primary: to }, plan.fromHost)
   const loss = describeDataLoss(plan, fence, drain, promote)
+  await recordPossibleLoss(job, { loss, drain, promote }, clock.getFenceTime())
   return {
     group,
     mode: job.mode,

@@ -10,7 +10,7 @@ import { findReplacedPoints } from './repairs.ts'
 import { parseLsn } from '../wal/lsns.ts'
 
 /** A timeline that is known only from the WAL archive no longer counts as current after this long without new WAL. */
-const ARCHIVE_SILENCE_MS = 24 * 3_600_000
+export const ARCHIVE_SILENCE_MS = 24 * 3_600_000
 
 const WAL_PAGE_BYTES = 8192n
 const MAX_PAGE_HEADER_BYTES = 40n

@@ -12,6 +12,14 @@ import type { WalReplay } from '../wal/wal-replay.ts'
 import type { WarningId } from '../warnings.ts'
 import { type Repair, repairSchema } from './repair.ts'
 import { type ListedTableChange, rowCountersSchema, tableFilesSchema, writeHistorySchema } from './table-activity.ts'
+import {
+  type TimelinePosition,
+  timelinePositionSchema,
+  type TimelineSighting,
+  timelineSightingSchema,
+} from './timelines.ts'
+
+export type { TimelinePosition, TimelineSighting }
 
 const bytes = z.number().int().nonnegative()
 /** A time in ISO 8601 with `Z` or a UTC offset. */
@@ -250,30 +258,6 @@ export const omissionSchema = z.object({
 })
 export type Omission = z.infer<typeof omissionSchema>
 
-const lsn = z.string().regex(/^[0-9A-F]{1,8}\/[0-9A-F]{1,8}$/i)
-
-const timelinePositionSchema = z.object({
-  systemId: z.string(),
-  timeline: z.number().int(),
-  lsn,
-  /** The ancestors of the timeline, oldest first, as in its history file. Absent if they are unknown. */
-  forks: z.array(z.object({ timeline: z.number().int(), lsn })).optional(),
-  /** True if the server was a standby. The position is then its last restartpoint, and its data can be later. */
-  isStandby: z.literal(true).optional(),
-})
-/** A position in the history of a PostgreSQL cluster. */
-export type TimelinePosition = z.infer<typeof timelinePositionSchema>
-
-const timelineSightingSchema = timelinePositionSchema.extend({
-  at: isoTime,
-  /**
-   * True if the timeline was seen in the WAL archive and not on a server. `at` is then the time of its last segment.
-   */
-  isArchived: z.literal(true).optional(),
-})
-/** Evidence that a timeline was in use at the time `at`. */
-export type TimelineSighting = z.infer<typeof timelineSightingSchema>
-
 /**
  * Marks a recovery point that is outside the current history of its source, or that may be (`undecided`). It is either
  * on an `abandoned` timeline, or its data was `replaced` by a restore in place at the time `at`, or a worker with an
@@ -423,7 +407,7 @@ export const holdSchema = defineRecord('hold', {
   acceptsShrink: z.string().optional(),
   /** Set if an operator confirms the clock after a gap in the backups. `held` is then ignored. */
   acceptsGap: z.literal(true).optional(),
-  /** The timeline that a restore in place has started. `held` is then ignored. */
+  /** The timeline that a restore in place or a failover has started. `held` is then ignored. */
   sighting: timelineSightingSchema.optional(),
   /** A repair of the source since this backup. `held` is then ignored. */
   repair: repairSchema.optional(),

@@ -4,6 +4,7 @@
  */
 import { errors, type HoldfastError } from '../errors.ts'
 import type { TimelineSighting } from '../records/schemas.ts'
+import { type DiscardedWal, findDiscardedWal } from './discarded-wal.ts'
 import {
   type WalArchiveListing,
   listBranchTimelines,
@@ -65,6 +66,8 @@ export interface RecoveryWindow {
    * The time (ISO 8601) after which the timeline may hold only discarded writes, because another one has replaced it.
    */
   replacedAt?: string
+  /** Set if the window ends with WAL that is outside the history of the newest timeline. */
+  discarded?: DiscardedWal
 }
 
 /** Returns the time up to which a window recovers the current history of its source, in epoch milliseconds. */
@@ -89,6 +92,8 @@ export interface RecoveryWindows {
   clusterWithoutBackup?: string
   /** The highest timeline of the newest cluster that has archived WAL, unless that is its first timeline. */
   newestTimeline?: TimelineSighting
+  /** Set if the WAL was read from this replica repository, which may lack the end of the archive. */
+  replica?: string
 }
 
 /** The base backup and timeline that were selected for a target. */
@@ -138,7 +143,11 @@ export function computePitrWindows(
       const after = ranges[index + 1]
       const expired = after && isPrunedGap(range, after, archive, bases) ? true : undefined
       if (first && range.last.number >= forkSegment)
-        windows.push({ ...buildWindow(timeline, range, first, archive), isBackupOnly: expired })
+        windows.push({
+          ...buildWindow(timeline, range, first, archive),
+          isBackupOnly: expired,
+          discarded: after ? undefined : findDiscardedWal(timeline, range, archive),
+        })
       if (!after || after.first.number < forkSegment || after.first.number < oldest || isAbandoned(after, archive))
         continue
       gaps.push({

@@ -11,11 +11,12 @@ import { readServerSettings, storeSettings } from '../../postgres/server/server-
 import { destroyInstance } from '../../postgres/instance/isolated-instance.ts'
 import { listPhysicalOmissions } from '../../postgres/backup/table-selection.ts'
 import type { Driver } from '../../driver-kit/driver.ts'
+import type { SourceContext } from '../../driver-kit/job.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import { findArchiverFailure, switchWalAndAwaitArchive } from './archiver-health.ts'
 import { basebackupEngine } from './basebackup/engine.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import type { PhysicalEngine } from './engine.ts'
+import { type PhysicalEngine, withWalReplicas } from './engine.ts'
 import { storeExternalConfiguration } from './external-configuration.ts'
 import { createInPlace } from './in-place.ts'
 import { listValidDatabases } from './invalid-databases.ts'
@@ -27,7 +28,7 @@ import { replayInSteps } from './replay-in-steps.ts'
 import { planReplayRange } from './replay-range.ts'
 import { restore } from './restore.ts'
 import { findServerProblems, readWalLibraries } from './server-problems.ts'
-import { planAcrossFork } from './target-before-fork.ts'
+import { addDiscardedCommits, planAcrossFork } from './fork-commits.ts'
 import { verify } from './verify.ts'
 import { readTimelinePosition } from '../../postgres/replication/timeline-position.ts'
 import { describeHistory } from './backup-history.ts'
@@ -40,7 +41,11 @@ const SERVER_PROGRAMS = ['postgres', 'pg_ctl', 'pg_amcheck', 'pg_controldata', '
 export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfig> {
   const engine: PhysicalEngine = config.engine === 'basebackup' ? basebackupEngine : pgbackrestEngine
   const inPlaceHint = engine.explainNoInPlace(config)
-  const { binDir } = config
+  const { binDir, osUser } = config
+  const openForkReader = (source: SourceContext<PhysicalSourceConfig>) => ({
+    openArchive: (systemId: string) => engine.openArchive(source, systemId),
+    osUser,
+  })
   return {
     ...engine.capabilities,
     restoreOptions: ['time', 'endOfLog'],
@@ -112,11 +117,14 @@ export function driver(config: PhysicalSourceConfig): Driver<PhysicalSourceConfi
       openRecords: (source, request) => openRecords(engine, { ...request, ...source }),
       replayInSteps: (source, request) => replayInSteps(engine, { ...request, ...source }),
       ...engine.pointInTime,
-      plan(source, target, manifests) {
-        const openArchive = (systemId: string) => engine.openArchive(source, systemId)
-        return planAcrossFork({ openArchive, osUser: config.osUser }, target, (to) =>
-          engine.pointInTime.plan(source, to, manifests),
-        )
+      plan(own, target, manifests) {
+        const source = withWalReplicas(own)
+        return planAcrossFork(openForkReader(source), target, (to) => engine.pointInTime.plan(source, to, manifests))
+      },
+      async window(own, listPoints, options) {
+        const source = options?.includeReplicas ? withWalReplicas(own) : own
+        const found = await engine.pointInTime.window?.(source, listPoints, options)
+        return addDiscardedCommits(openForkReader(source), found ?? { windows: [], gaps: [] })
       },
     },
   }

@@ -148,3 +148,14 @@ export interface RestorableBackup {
    */
   restoreCommand?(dirs: InstanceDirs): string
 }
+
+/**
+ * Returns the source with a WAL archive that consists of all its copies. A recovery reads it this way, because the own
+ * repository may have lost WAL that a replica still has.
+ */
+export const withWalReplicas = <Source extends Pick<SourceContext<unknown>, 'archive'>>(source: Source): Source => {
+  const { archive } = source
+  return archive
+    ? { ...source, archive: (name, options) => archive(name, { ...options, includeReplicas: true }) }
+    : source
+}

@@ -47,7 +47,7 @@ import {
   readBranchPoint,
 } from './branch-point.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import type { PhysicalEngine, WalArchive } from './engine.ts'
+import { type PhysicalEngine, type WalArchive, withWalReplicas } from './engine.ts'
 import {
   addPgCtlService,
   findLiveBinDir,
@@ -179,7 +179,7 @@ async function check(engine: PhysicalEngine, job: Omit<InPlaceJob, 'dir'>): Prom
       next: 'restore to a new instance, or stop the server and restore by hand with pgbackrest restore --tablespace-map-all',
     })
   await requireContinuableArchive(engine, job)
-  await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
+  await planInPlaceRecovery(engine.openArchive(withWalReplicas(job), job.manifest.consistency.systemId), job)
 
   if ((await readServerState(dataDir)) !== 'hidden' || (await identifyServer(cluster.connection, dataDir))) return []
   return [
@@ -208,7 +208,10 @@ async function stage(engine: PhysicalEngine, job: InPlaceJob) {
     toSwapTarget(cluster, job.manifest.id),
     job,
     async (dir) => {
-      const target = await planInPlaceRecovery(engine.openArchive(job, job.manifest.consistency.systemId), job)
+      const target = await planInPlaceRecovery(
+        engine.openArchive(withWalReplicas(job), job.manifest.consistency.systemId),
+        job,
+      )
       // The server reads all of its directory after a crash. A new volume belongs to root.
       if (cluster.mountPoint) for (const path of [cluster.dataDir, dirname(dir)]) await giveToPostgres(path, osUser)
       const backup = await engine.openBackup(job, true)
@@ -296,7 +299,7 @@ async function commit(
   const { dataDir } = cluster
   const stagingDir = dirname(staged.path)
   const { systemId } = job.manifest.consistency
-  const archive = engine.openArchive(job, systemId)
+  const archive = engine.openArchive(withWalReplicas(job), systemId)
   const serveWal = createLiveWalServer(job, archive, stagingDir)
 
   const swap = {

@@ -4,7 +4,7 @@ import type { Manifest } from '../../core/records/schemas.ts'
 import type { ScratchJob } from '../../driver-kit/job.ts'
 import { makeScratchFolder } from '../../postgres/instance/isolated-instance.ts'
 import type { PhysicalSourceConfig } from './config.ts'
-import type { PhysicalEngine } from './engine.ts'
+import { type PhysicalEngine, withWalReplicas } from './engine.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
 import { resolveServerBinDir } from './restore.ts'
 import { openSegmentReader } from './segment-reader.ts'
@@ -17,7 +17,7 @@ export async function openRecords(
   const { dir, manifest } = job
   const { osUser } = job.config
   const { systemId } = manifest.consistency
-  const archive = engine.openArchive(job, systemId)
+  const archive = engine.openArchive(withWalReplicas(job), systemId)
   await makeScratchFolder(dir, osUser)
   return openSegmentReader({
     ...job,

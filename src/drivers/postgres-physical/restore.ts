@@ -55,7 +55,7 @@ import {
   type ReplayStopPosition,
   replayFailure,
 } from './replay.ts'
-import { planAcrossFork } from './target-before-fork.ts'
+import { planAcrossFork } from './fork-commits.ts'
 import { findTimeStop } from './time-target.ts'
 import { getNoEventTriggersSettings, handOverEventTriggers } from '../../postgres/instance/login-triggers.ts'
 

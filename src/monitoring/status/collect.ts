@@ -7,7 +7,9 @@ import { isUnscheduled, listSourceRepositories } from '../../config/lookup.ts'
 import type { Config } from '../../config/schema.ts'
 import { listUnknownSourceReferences } from '../../config/discovery/server-sources.ts'
 import { getMaxBackupAge } from '../../driver-kit/source-config.ts'
+import { getTraits } from '../../drivers/registry.ts'
 import { listGroupSources } from '../../config/sites.ts'
+import type { WalInspections } from '../../contract/recovery-windows.ts'
 import { hasErrorCode, messageOf, HoldfastError } from '../../core/errors.ts'
 import { findNewestVerified, newestFirst } from '../../core/points/selection-rules.ts'
 import { listRetiredSources } from '../../config/discovery/retired-sources.ts'
@@ -104,18 +106,15 @@ export function createOverviewCollector(
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
     const inputs = new Map<string, HistoryInput>()
+    const inspected = await inspectArchives(config, inspectWal, { ...temporalState, now, unusable })
     const separate = await mapConcurrently(
       Object.entries(config.sources),
       async ([source, settings]): Promise<SourceFacts> => {
         const { driver, objectives, repository } = settings
         const freshness = getMaxBackupAge(settings)
-        const group = findCurrentTimeline(config, source, temporalState)
-        const isOffline = temporalState.temporal !== undefined
-        const changedAt = ['backup', 'verifyRestore'].map((type) => findLastCheckOrRunEnd(runs, type, source)).sort()[1]
-        const inspections = await inspectWal(source, { now, unusable, group, isOffline, changedAt, canUseCache: true })
-        const points = omitSecondBackups(markListedPoints(listing, source, inspections), repository).toSorted(
-          newestFirst,
-        )
+        const inspections = inspected.get(source) ?? {}
+        const ofServer = inspected.get(getTraits(settings).walSource ?? source) ?? {}
+        const points = omitSecondBackups(markListedPoints(listing, source, ofServer), repository).toSorted(newestFirst)
         const { wal, problem, archiverFailure, serverProblems } = combineInspections(inspections)
         const verified = findNewestVerified(points)
         const cacheKey = `${verified?.id}/${verified?.verification?.at}`
@@ -130,7 +129,7 @@ export function createOverviewCollector(
           // Without the WAL, the age of the recovery point would be mistaken for a missed objective.
           ...(problem !== undefined && !wal && { lossSeconds: undefined, defaultLossSeconds: undefined }),
           ...(await describeWarmStandby(config, settings, standbyRuns.get(source), points, now, copies.get(source))),
-          withoutSite: assessSiteLoss(config, source, { listing, inspections, unusable, now }),
+          withoutSite: assessSiteLoss(config, source, { listing, inspections: ofServer, unusable, now }),
           archiverFailure,
           serverProblems,
           repositories,
@@ -164,6 +163,26 @@ export function createOverviewCollector(
       isRepositoryOnly: client ? undefined : true,
     })
   }
+}
+
+/** Inspects the WAL of every source. Returns the results by the name of the source. */
+async function inspectArchives(
+  config: Config,
+  inspectWal: ReturnType<typeof createWalInspector>,
+  state: Pick<Overview, 'groups' | 'runs' | 'failures' | 'temporal'> & { now: number; unusable: string[] },
+): Promise<Map<string, WalInspections>> {
+  const { now, unusable } = state
+  const runs = [...state.runs, ...state.failures]
+  const isOffline = state.temporal !== undefined
+  const inspect = async (source: string) => {
+    const group = findCurrentTimeline(config, source, state)
+    const changedAt = ['backup', 'verifyRestore'].map((type) => findLastCheckOrRunEnd(runs, type, source)).sort()[1]
+    return [
+      source,
+      await inspectWal(source, { now, unusable, group, isOffline, changedAt, canUseCache: true }),
+    ] as const
+  }
+  return new Map(await mapConcurrently(Object.keys(config.sources), inspect))
 }
 
 const omitIfEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)

@@ -2,17 +2,19 @@
  * Computes the status of a source: its newest recovery points, their freshness, and whether it meets its recovery
  * objectives. Performs no I/O.
  */
-import { findCompleteTime, type ObservedWindows } from '../../contract/recovery-windows.ts'
+import type { ObservedWindows } from '../../contract/recovery-windows.ts'
 import { formatDuration, parseDurationSeconds } from '../../core/format.ts'
 import { canBeBase } from '../../core/points/delta-policy.ts'
 import type { PageViolation } from '../../core/points/page-report.ts'
-import { getWindowEnd, type RecoveryWindow, type RecoveryWindows } from '../../core/wal/pitr-plan.ts'
+import type { RecoveryWindows } from '../../core/wal/pitr-plan.ts'
 import { findNewestPoint, newestFirst, findNewestVerifiedOrApplied } from '../../core/points/selection-rules.ts'
 import { findUnclearedFailures, isDamaged } from '../../core/points/verification-failures.ts'
 import { getDataTime, type PointSummary, type Shrink, type TableShrink } from '../../core/records/schemas.ts'
 import { findUnacceptedShrink, listOtherTableShrinks } from '../../core/retention/shrink.ts'
 import { listTableChanges } from '../../core/retention/table-changes.ts'
 import type { ListedTableChange } from '../../core/records/table-activity.ts'
+import { estimateLoss } from '../../history/data-loss.ts'
+import { buildHistory } from '../../history/recovery-history.ts'
 
 /**
  * The status of one source. `newest` and `newestVerified` are the IDs of the newest and the newest verified recovery
@@ -104,6 +106,8 @@ export interface ObjectiveInput {
   /** The recovery point that a restore takes by default. */
   chosen?: PointSummary
   restoreSeconds?: number
+  /** All recovery points of the source. Their verifications may have proven damage in the WAL. */
+  points?: readonly PointSummary[]
   wal?: ObservedWindows
   now: number
 }
@@ -113,39 +117,19 @@ export function computeObjectiveStatus({
   verified,
   chosen,
   restoreSeconds,
+  points = [],
   wal,
   now,
 }: ObjectiveInput): ObjectiveStatus {
   const { rpo, rto } = objectives ?? {}
+  const history = buildHistory({ source: '', points, wal })
   return {
-    lossSeconds: verified && estimateLossSeconds(verified, wal, now),
-    defaultLossSeconds: chosen && estimateLossSeconds(chosen, wal, now),
+    lossSeconds: verified && estimateLoss(history, verified, now),
+    defaultLossSeconds: chosen && estimateLoss(history, chosen, now),
     restoreSeconds,
     rpoSeconds: rpo === undefined ? undefined : parseDurationSeconds(rpo),
     rtoSeconds: rto === undefined ? undefined : parseDurationSeconds(rto),
   }
-}
-
-/**
- * Estimates how many seconds of writes would be lost if the source failed now.
- *
- * @param point - The recovery point to restore.
- * @param wal - The recoverable time ranges of the WAL archive, as of its last inspection. Archiving may have stopped
- *   since then.
- */
-function estimateLossSeconds(point: PointSummary, wal: ObservedWindows | undefined, now: number): number {
-  const sincePoint = (now - Date.parse(getDataTime(point))) / 1000
-  // A backup cannot replay the WAL of another cluster.
-  const isOwnCluster = ({ systemId }: RecoveryWindow) =>
-    !systemId || !point.position || systemId === point.position.systemId
-  const ends = (wal?.windows ?? [])
-    .filter((window) => !window.isBackupOnly && isOwnCluster(window))
-    .toSorted((a, b) => getWindowEnd(b) - getWindowEnd(a) || b.timeline - a.timeline)
-  const [last] = ends
-  if (!wal || !last) return sincePoint
-  const isUnbroken = countWalGaps(wal) === 0 || Date.parse(point.completedAt) >= Date.parse(last.from.time)
-  const end = findCompleteTime(wal, last)
-  return isUnbroken ? Math.min(sincePoint, Math.max(0, (now - end) / 1000)) : sincePoint
 }
 
 /**

@@ -8,9 +8,13 @@ import { findSourceGroup, listGroupSources, listSiteNames } from '../../config/s
 import type { ReadinessCheck } from '../../contract/failover.ts'
 import type { WalInspections } from '../../contract/recovery-windows.ts'
 import { formatDuration, formatList } from '../../core/format.ts'
-import { getWindowEnd, type RecoveryWindow } from '../../core/wal/pitr-plan.ts'
+import type { RecoveryWindow } from '../../core/wal/pitr-plan.ts'
 import { getDataTime, type PointSummary } from '../../core/records/schemas.ts'
 import { findUnclearedFailures } from '../../core/points/verification-failures.ts'
+import { getTraits } from '../../drivers/registry.ts'
+import { findReplayEnd, getLossSeconds } from '../../history/data-loss.ts'
+import { findDrop } from '../../history/read-history.ts'
+import { buildHistory } from '../../history/recovery-history.ts'
 import type { GroupOverview } from './failover-groups.ts'
 import { listRecoveryPoints, type PointListing } from '../../history/list-points.ts'
 import { createWalInspector, type CollectorOptions } from '../../history/recovery-windows.ts'
@@ -38,6 +42,7 @@ export interface SiteLoss {
 
 interface SourceObservation {
   listing: Pick<PointListing, 'byRepository'>
+  /** The WAL of the source, or of its `walSource`. `listing` must then have the base backups too. */
   inspections: WalInspections
   /** The repositories that cannot be read. */
   unusable: readonly string[]
@@ -47,21 +52,12 @@ interface SourceObservation {
 
 /** Returns the outcome for each site, or undefined if the installation has no sites. Performs no I/O. */
 export function assessSiteLoss(config: Config, source: string, observation: SourceObservation): SiteLoss[] | undefined {
-  const { listing, inspections, unusable, now } = observation
+  const { unusable, now } = observation
   const settings = getSourceConfig(config, source)
   const all = listSourceRepositories(settings)
-  const manifestsOnly = listManifestRepositories(settings)
   const getSite = (repository: string) => config.repositories[repository]?.site
-  const listWindows = (repository: string) => inspections[repository]?.wal?.windows ?? []
-  const listPoints = (repository: string) => {
-    const points = (listing.byRepository.get(repository) ?? []).filter((point) => point.source === source)
-    const failed = findUnclearedFailures(points)
-    // The manifest of a pgBackRest backup does not show that the backup still exists.
-    const exists = (point: PointSummary) =>
-      !manifestsOnly.includes(repository) || listWindows(repository).some((window) => contains(window, point))
-    return points.filter((point) => !failed.includes(point) && Date.parse(point.createdAt) <= now && exists(point))
-  }
-  const uninspected = manifestsOnly.filter((repository) => !inspections[repository]?.wal)
+  const listPoints = (repository: string) => listUsablePoints(config, observation, source, repository)
+  const uninspected = listManifestRepositories(settings).filter((name) => !observation.inspections[name]?.wal)
   const dataSite = settings.host && !findSourceGroup(config, source) ? getHostSite(config, settings.host) : undefined
 
   const assess = (site: string): SiteLoss => {
@@ -69,14 +65,9 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
     const surviving = all.filter(survives)
     const holders = surviving.filter((repository) => listPoints(repository).length > 0)
     if (holders.length > 0) {
-      const points = holders.flatMap(listPoints)
-      const windows = Object.keys(inspections).filter(survives).flatMap(listWindows)
-      const replayable = windows.filter(
-        (window) => !window.isBackupOnly && points.some((point) => contains(window, point)),
-      )
-      const end = Math.max(...points.map((point) => Date.parse(getDataTime(point))), ...replayable.map(getWindowEnd))
+      const end = findSurvivingEnd(config, observation, source, survives)
       const upTo = new Date(end).toISOString()
-      const lossSeconds = Math.max(0, now - end) / 1000
+      const lossSeconds = getLossSeconds(end, now)
       const detail = `from ${formatList(holders)}, up to ${upTo} (${formatDuration(lossSeconds)} ago)`
       return { site, state: 'restorable', detail, upTo, lossSeconds }
     }
@@ -96,6 +87,52 @@ export function assessSiteLoss(config: Config, source: string, observation: Sour
   }
   const sites = listSiteNames(config)
   return sites.length > 0 ? sites.map(assess) : undefined
+}
+
+function listUsablePoints(
+  config: Config,
+  { listing, inspections, now }: SourceObservation,
+  source: string,
+  repository: string,
+): PointSummary[] {
+  const points = (listing.byRepository.get(repository) ?? []).filter((point) => point.source === source)
+  const failed = findUnclearedFailures(points)
+  // The manifest of a pgBackRest backup does not show that the backup still exists.
+  const exists = (point: PointSummary) =>
+    !listManifestRepositories(getSourceConfig(config, source)).includes(repository) ||
+    inspections[repository]?.wal?.windows.some((window) => contains(window, point))
+  return points.filter((point) => !failed.includes(point) && Date.parse(point.createdAt) <= now && exists(point))
+}
+
+/** Returns the last moment (epoch milliseconds) that the backups and the WAL in the surviving repositories reach. */
+function findSurvivingEnd(
+  config: Config,
+  observation: SourceObservation,
+  source: string,
+  survives: (repository: string) => boolean,
+): number {
+  const listSurvivors = (name: string) =>
+    listSourceRepositories(getSourceConfig(config, name))
+      .filter(survives)
+      .flatMap((repository) => listUsablePoints(config, observation, name, repository))
+  const { walSource } = getTraits(getSourceConfig(config, source))
+  const points = listSurvivors(source)
+  const server = walSource === undefined ? undefined : { source: walSource, points: listSurvivors(walSource) }
+  const bases = server?.points ?? points
+
+  const replayEnds = Object.entries(observation.inspections).flatMap(([repository, { wal }]) => {
+    if (!wal || !survives(repository)) return []
+    const windows = wal.windows.filter((window) => bases.some((base) => contains(window, base)))
+    const history = buildHistory({
+      source,
+      points,
+      server,
+      wal: { ...wal, windows },
+      dropped: findDrop(config, source),
+    })
+    return bases.flatMap((base) => findReplayEnd(history, base) ?? [])
+  })
+  return Math.max(...points.map((point) => Date.parse(getDataTime(point))), ...replayEnds)
 }
 
 /** Backup tools and stores record whole seconds. */
@@ -121,12 +158,26 @@ export async function checkSiteLoss(options: CollectorOptions, sources: readonly
   const { config, services } = options
   if (listSiteNames(config).length === 0) return []
   const inspectWal = createWalInspector(options)
-  const check = async (source: string) => {
+  const observe = async (source: string) => {
     const listing = await listRecoveryPoints(services, config, source).catch(() => undefined)
     const all = listSourceRepositories(getSourceConfig(config, source))
     const unusable = all.filter((name) => listing?.problems.some(({ key }) => key === name) ?? true)
-    const inspections = await inspectWal(source, { unusable })
-    const observation = { listing: listing ?? { byRepository: new Map() }, inspections, unusable, now: Date.now() }
+    const byRepository: PointListing['byRepository'] = listing?.byRepository ?? new Map()
+    return { byRepository, unusable, inspections: await inspectWal(source, { unusable }) }
+  }
+  const observed = new Map<string, ReturnType<typeof observe>>()
+  const read = (source: string) => {
+    const observation = observed.get(source) ?? observe(source)
+    observed.set(source, observation)
+    return observation
+  }
+  const check = async (source: string) => {
+    const { walSource = source } = getTraits(getSourceConfig(config, source))
+    const [own, server] = await Promise.all([read(source), read(walSource)])
+    const byRepository = new Map(own.byRepository)
+    for (const [name, points] of server === own ? [] : server.byRepository)
+      byRepository.set(name, [...(byRepository.get(name) ?? []), ...points])
+    const observation = { ...own, listing: { byRepository }, inspections: server.inspections, now: Date.now() }
     return toChecks(source, assessSiteLoss(config, source, observation))
   }
   return (await Promise.all(sources.map(check))).flat()

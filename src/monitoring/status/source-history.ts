@@ -6,10 +6,11 @@ import { formatShortList } from '../../core/format.ts'
 import { getWindowEnd, getWindowStart } from '../../core/wal/pitr-plan.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { findClusterChange } from '../../history/choose-route.ts'
+import { estimateWalLoss } from '../../history/data-loss.ts'
+import type { LostInterval } from '../../history/lost-writes.ts'
 import {
   buildHistory,
   type ClusterMismatch,
-  estimateWalLoss,
   findLastWindow,
   type HistoryInput,
   type HistoryWindow,
@@ -35,12 +36,12 @@ export const addHistories = <Facts extends SourceStatus>(
   config: Config,
   all: readonly Facts[],
   observed: HistoryObservations,
-) => Promise.all(all.map((facts) => addHistory(config, facts, { all, ...observed })))
+) => Promise.all(all.map((facts) => addHistory(config, facts, observed)))
 
 async function addHistory<Facts extends SourceStatus>(
   config: Config,
   facts: Facts,
-  { all, inputs, now, mismatches }: HistoryObservations & { all: readonly SourceStatus[] },
+  { inputs, now, mismatches }: HistoryObservations,
 ): Promise<Facts & { history?: HistorySummary; walSourceAdvice?: string }> {
   const { source, lossSeconds, defaultLossSeconds } = facts
   const own = inputs.get(source) as HistoryInput
@@ -54,17 +55,9 @@ async function addHistory<Facts extends SourceStatus>(
     walSourceAdvice: proposed && formatWalSourceAdvice(config, source, proposed),
   }
 
-  // The figures of a physical source include its WAL already, but not the damage that a replay has proven.
-  const walLoss = estimateWalLoss(history, now)
-  if (walLoss === undefined) return described
-  if (!server) {
-    const isDamaged = findLastWindow(history.windows)?.endReason === 'damage'
-    return isDamaged ? { ...described, lossSeconds: walLoss, defaultLossSeconds: walLoss } : described
-  }
-
-  // A window can end after `now`, if its archive was listed late. A database cannot lose less than its server.
-  const loss = Math.max(walLoss, all.find((status) => status.source === server.source)?.lossSeconds ?? 0)
-  if (loss >= (lossSeconds ?? Number.POSITIVE_INFINITY)) return described
+  // The figures of a physical source include its WAL already.
+  const loss = server && estimateWalLoss(history, now)
+  if (loss === undefined || loss >= (lossSeconds ?? Number.POSITIVE_INFINITY)) return described
   return {
     ...described,
     lossSeconds: loss,
@@ -78,6 +71,8 @@ export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'rep
   windows: (Pick<HistoryWindow, 'systemId' | 'timeline' | 'endReason'> & { from: string; to: string })[]
   /** Set if the database exists in a new cluster. `earlierEnd` is the last moment of the earlier one. */
   newCluster?: { systemId: string; earlierEnd: string }
+  /** The discarded writes since the start of the windows. Absent if there are none. */
+  lostWrites?: LostInterval[]
 }
 
 /** Returns the summary of a history, or undefined for a source that has no WAL. */
@@ -85,7 +80,13 @@ function summarizeHistory(history: RecoveryHistory): HistorySummary | undefined 
   const { walSource, replayed, problem, mismatch, windows } = history
   if (walSource === undefined && windows.length === 0) return undefined
   const change = findClusterChange(history)
+  const lostWrites = history.lostWrites.filter(
+    ({ systemId, stored, to = '' }) =>
+      systemId === findLastWindow(windows)?.systemId &&
+      windows.some(({ from }) => (stored && !to) || Date.parse(from.time) <= Date.parse(to)),
+  )
   return {
+    lostWrites: lostWrites.length > 0 ? lostWrites : undefined,
     ...{ walSource, replayed, problem, mismatch },
     windows: listCurrentWindows(windows).map((window) => {
       const { systemId, timeline, endReason, to } = window

@@ -1,7 +1,7 @@
 /** Brings the databases of `recover` to one moment, with one replay for each server, and checks them before any load. */
 import { findEventsConfig, getSourceConfig } from '../../config/lookup.ts'
 import { clusterChangeMessage, type ReplayPlan, type RoutePlan } from '../../contract/wal-recovery.ts'
-import { amendError, errors, HoldfastError } from '../../core/errors.ts'
+import { amendError, errors, HoldfastError, hasErrorCode } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { parseShrinkThreshold } from '../../core/retention/shrink.ts'
 import { describeTableLoss, selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
@@ -34,12 +34,23 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
 
     const history = await readHistory(context, source, { inspectWal })
     const change = time === undefined && findClusterChange(history)
-    if (!change) return planRoute(history, moment)
+    if (!change) return planRoute(history, moment).catch(adviseWithoutTimeline(source, moment.time))
     const { message, next } = clusterChangeMessage(source, change, (choice) =>
       'id' in choice ? `add --point ${source}=${choice.id}` : `add --time ${choice.time}`,
     )
     throw errors.targetAmbiguous(message, { object: source, next })
   }
+}
+
+/** `recover` cannot name a timeline, so it needs other advice for a time that has two histories. */
+const adviseWithoutTimeline = (source: string, time: string) => (error: unknown) => {
+  if (!hasErrorCode(error, 'TARGET_AMBIGUOUS') || !error.details['timelines']) throw error
+  const { timelines, forkTime } = error.details as { timelines: number[]; forkTime?: string }
+  const choice = forkTime
+    ? `for the last state without these writes, use --time ${forkTime} instead`
+    : 'choose another time, or none'
+  const read = `holdfast restore ${source} --time ${time} --target timeline=${timelines[0]}`
+  throw amendError(error, { next: `${choice}. To read the discarded writes afterwards: ${read}` })
 }
 
 type WalSource = PlannedSource & { replay: ReplayPlan }

@@ -6,8 +6,9 @@ import type { ReplayPlan, RoutePlan } from '../../contract/wal-recovery.ts'
 import { errors, HoldfastError, hasErrorCode, ignoreErrorCodes } from '../../core/errors.ts'
 import { isFutureDated } from '../../core/points/selection-rules.ts'
 import { getWindowEnd } from '../../core/wal/pitr-plan.ts'
-import { toWarnings, type Warning } from '../../core/warnings.ts'
+import { dedupeWarnings, toWarnings, type Warning } from '../../core/warnings.ts'
 import type { OpenedServices } from '../../history/opened-services.ts'
+import { requireOneHistory, warnOfLostWrites } from '../../history/lost-writes.ts'
 import { findUnlinkedWalSource } from '../../history/read-history.ts'
 import type { CollectorOptions } from '../../history/recovery-windows.ts'
 import { type Client, queryRow, withClient } from '../../postgres/connection/client.ts'
@@ -64,6 +65,10 @@ async function planRoute(
       next: 'check the time and its offset from UTC',
     })
 
+  // A request for the last commit, or for a timeline, has chosen its history.
+  const lostWrites = timeline === undefined && !request.isLastCommit ? history.lostWrites : []
+  requireOneHistory(lostWrites, time)
+
   const route = chooseRoute(history, time, timeline)
   const withoutWal = (reason: string | undefined): RoutePlan => ({
     warnings: toWarnings('wal-missing', reason && `The WAL of ${history.walSource} is not used: ${reason}`),
@@ -74,8 +79,8 @@ async function planRoute(
   try {
     const { warnings, ...chosen } = await chooseBase(context, history, request, route?.window)
     const replay = { ...describeReplay(history, request, route?.window), ...chosen, dumpId: route?.point?.id }
-    const doubts = warnIfOtherCluster(history, route?.window, time)
-    return { replay, isVerified: route?.isVerified ?? false, warnings: [...doubts, ...warnings] }
+    const doubts = [...warnIfOtherCluster(history, route?.window, time), ...warnOfLostWrites(lostWrites, time)]
+    return { replay, isVerified: route?.isVerified ?? false, warnings: dedupeWarnings([...doubts, ...warnings]) }
   } catch (error) {
     if (!(error instanceof HoldfastError) || hasErrorCode(error, 'TARGET_AMBIGUOUS', 'CANCELLED')) throw error
     return withoutWal(error.message)
@@ -98,12 +103,13 @@ function describeReplay(
   const isCut =
     Date.parse(time) > getWindowEnd(window) &&
     (endReason === 'damage' || endReason === 'moved' || window.replacedAt !== undefined)
+  const isWhole = endReason === 'drop' || (endReason === 'last-commit' && window.replica === undefined)
   return {
     ...{ ...database, time, completeAt },
     stopTime: isCut ? to.time : time,
     replaysAll: (isLastCommit && endReason === 'last-commit' && !isCut) || undefined,
     isDropped: isDropped || Date.parse(droppedBy) <= Date.parse(time),
-    shortfall: endReason === 'last-commit' || endReason === 'drop' ? undefined : describeWindowEnd(window),
+    shortfall: isWhole ? undefined : describeWindowEnd(window),
   }
 }
 

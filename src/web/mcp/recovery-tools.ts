@@ -18,6 +18,7 @@ import {
   startAndWait,
   unwrapRunResult,
 } from './tool-helpers.ts'
+import { requireOneHistory, warnOfLostWrites } from '../../history/lost-writes.ts'
 import { readHistory } from '../../history/read-history.ts'
 import { showRunTo } from '../run-rows.ts'
 import { findEarliestMoment } from '../../monitoring/status/overview.ts'
@@ -81,6 +82,7 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
         throw errors.storeUnreachable(`Cannot read the archived WAL of ${source}: ${history.problem}`, {
           object: source,
         })
+      requireOneHistory(history.lostWrites, moment)
       const route = chooseRoute(history, moment)
       if (!route)
         throw errors.targetOutOfRange(`${source} has no recovery point from before ${moment}`, {
@@ -94,7 +96,9 @@ export function addRecoveryTools(addTool: AddTool, context: McpContext): void {
         lost_seconds: route.lostSeconds,
         restore_seconds: route.seconds,
         verified: route.isVerified,
-        warning: route.shortfall && `The WAL does not lead to that moment: ${route.shortfall}`,
+        warning:
+          warnOfLostWrites(history.lostWrites, moment)[0]?.message ??
+          (route.shortfall && `The WAL does not lead to that moment: ${route.shortfall}`),
         command: `holdfast restore ${source} ${window ? formatTarget(history, window, moment) : point?.id}`,
       }
     },

@@ -14,6 +14,7 @@ import { listPointsWithForks } from '../../history/archived-timelines.ts'
 import { createCauseLookup } from '../../monitoring/status/failure-causes.ts'
 import type { Overview, SourceOverview } from '../../monitoring/status/health.ts'
 import { listRecoveryPoints, type LocatedPoint, type PointListing, readOmissions } from '../../history/list-points.ts'
+import { describeLostInterval } from '../../history/lost-writes.ts'
 import { describeUnlinked, formatHistory } from '../../monitoring/status/source-history.ts'
 import { findSourcesWithoutRemoteCopy } from '../../monitoring/status/storage-locations.ts'
 import { addRetiredSource, findRetiredSource } from '../../config/discovery/retired-sources.ts'
@@ -183,9 +184,13 @@ function renderActions({ source, newest, reasons, warmStandby }: SourceOverview,
   ]
 }
 
-function renderHistory({ history, points }: SourceOverview): string {
+function renderHistory({ source, history, points }: SourceOverview): string {
   if (!history || points === 0) return ''
-  return html`<p>It can go back to ${formatHistory(history, (time) => formatLocalTime(time, 'seconds'))}.</p>`
+  const formatTime = (time: string) => formatLocalTime(time, 'seconds')
+  const lostWrites = (history.lostWrites ?? []).map((interval) =>
+    notice('info', 'Lost writes', html`<p>${describeLostInterval(source, interval, formatTime)}</p>`),
+  )
+  return html`<p>It can go back to ${formatHistory(history, formatTime)}.</p>!${lostWrites}`
 }
 
 function renderLocations({ source, repositories = [] }: SourceOverview, config: Config): string {

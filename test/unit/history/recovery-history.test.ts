@@ -3,7 +3,8 @@ import { describe, expect, it } from 'vitest'
 import type { ObservedWindows } from '../../../src/contract/recovery-windows.ts'
 import type { PointSummary } from '../../../src/core/records/schemas.ts'
 import { chooseDefaultRoute, chooseRoute, warnIfOtherCluster } from '../../../src/history/choose-route.ts'
-import { buildHistory, estimateWalLoss, type HistoryInput } from '../../../src/history/recovery-history.ts'
+import { estimateWalLoss } from '../../../src/history/data-loss.ts'
+import { buildHistory, type HistoryInput } from '../../../src/history/recovery-history.ts'
 
 const at = (hour: number) => new Date(Date.UTC(2026, 0, 1, hour)).toISOString()
 const ORDERS = [{ name: 'orders', oid: 16_384 }]

@@ -36,3 +36,12 @@ it('propagates the error of a store instead of falling back to the next', async 
     code: 'STORE_UNREACHABLE',
   })
 })
+
+it('leaves out a later store that fails, unless it has listed the object', async () => {
+  const replica = await createStoreWith('b')
+  const fail = () => Promise.reject(new HoldfastError('STORE_UNREACHABLE', 'away'))
+  const both = createUnionReader([await createStoreWith('a'), { ...replica, head: fail, get: fail }])
+  await Array.fromAsync(both.list(''))
+  expect(await both.head('z')).toBeUndefined()
+  await expect(both.head('b')).rejects.toMatchObject({ code: 'STORE_UNREACHABLE' })
+})

@@ -18,7 +18,7 @@ import { run } from '../../../util/process/run.ts'
 import type { RestoreJob, SourcePreflightCheck } from '../../../driver-kit/job.ts'
 import { noteCheck, requiredCheck } from '../../../driver-kit/checks.ts'
 import type { BasebackupConfig } from '../config.ts'
-import type { ClusterPart, InstanceDirs, PhysicalEngine } from '../engine.ts'
+import { type ClusterPart, type InstanceDirs, type PhysicalEngine, withWalReplicas } from '../engine.ts'
 import { getPhysicalBackup, rejectSequenceTarget, selectBaseAcrossSystems } from '../pitr-bases.ts'
 import { requireSpace, resolveServerBinDir } from '../restore.ts'
 import { MAPS_REMOVED_NOTE, removeVisibilityMaps } from '../visibility-maps.ts'
@@ -61,7 +61,7 @@ export const basebackupEngine: PhysicalEngine<BasebackupConfig> = {
     } = getPhysicalBackup(job.manifest)
     return {
       archive: needsArchive
-        ? openPushedArchive(job, job.manifest.consistency.systemId, archive)
+        ? openPushedArchive(withWalReplicas(job), job.manifest.consistency.systemId, archive)
         : openEmptyArchive(archive, segmentBytes),
       role,
       database,

@@ -29,7 +29,7 @@ import {
   qualifyWalName,
 } from '../../../repository/wal/layout.ts'
 import { type ArchivedWalFile, readPostgresArchive } from '../../../repository/wal/list.ts'
-import type { StoredPointLister, WalPruneRequest } from '../../../driver-kit/capabilities.ts'
+import type { StoredPointLister, WalPruneRequest, WindowOptions } from '../../../driver-kit/capabilities.ts'
 import type { SourceContext } from '../../../driver-kit/job.ts'
 import type { BasebackupConfig } from '../config.ts'
 import type { WalArchive } from '../engine.ts'
@@ -137,7 +137,7 @@ const findLastArchived = <File extends ArchivedWalFile>(files: readonly File[]):
 export async function readRecoverableWindows(
   source: BasebackupSource,
   listPoints?: StoredPointLister,
-  canUseCache = false,
+  { canUseCache = false }: WindowOptions = {},
 ): Promise<RecoveryWindows> {
   const archive = await openStoredArchive(source, source.config.wal.archive)
   const manifests = await mapConcurrently(
@@ -155,14 +155,14 @@ export async function readRecoverableWindows(
     canUseCache && first.found.gaps.some(({ expired }) => !expired) ? await read(archive) : first
 
   // The listing has the time of an upload or of a replication, which would overstate the window.
-  if (source.config.wal.stream || archive.replicaRepository !== undefined)
+  if (source.config.wal.stream || archive.replicas || archive.replicaRepository !== undefined)
     await mapConcurrently(found.windows, async (window) => {
       const cluster = clusters.find(({ systemId }) => systemId === window.systemId) as ClusterHistory
       const { time, isCommit } = await readWindowEnd(archive, window, cluster.archive)
       window.to.time = time
       if (isCommit) window.endsAtCommit = true
     })
-  return found
+  return archive.replicaRepository === undefined ? found : { ...found, replica: archive.replicaRepository }
 }
 
 /**

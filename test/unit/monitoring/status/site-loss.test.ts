@@ -36,9 +36,14 @@ interface Installation {
   windows?: Record<string, [number, number, number?] | []>
   /** False on a machine whose pgBackRest configuration is unrelated. */
   isHost?: boolean
+  /** If true, adds the source `shop`, which has the dumps of one database. */
+  database?: boolean
 }
 
-function buildConfig({ source, sites = { main: 'east', dr: 'west' }, network = '10.0.0', more = '' }: Installation) {
+const DATABASE = 'driver: postgres-logical, connection: x, repository: main, replicas: [dr], walSource: orders'
+
+function buildConfig(installation: Installation) {
+  const { source, sites = { main: 'east', dr: 'west' }, network = '10.0.0', more = '', database } = installation
   const repository = (name: string) =>
     `${name}: { type: folder, path: /${name}${sites[name] ? `, site: ${sites[name]}` : ''} }`
   const server = (host: string, number: number) =>
@@ -48,7 +53,7 @@ repositories: { ${repository('main')}, ${repository('dr')} }
 encryption: { recipients: [age1x] }
 signing: { keyId: a, publicKeys: { a: QQ== } }
 archives: { wal: { repository: main } }
-sources: { orders: { repository: main, ${source} } }
+sources: { orders: { repository: main, ${source} }${database ? `, shop: { ${DATABASE} }` : ''} }
 failoverGroups:
   shop:
     database: { user: a, replicationUser: r, slot: s }
@@ -73,6 +78,8 @@ async function install(installation: Installation) {
   const getStore = (name: string) => stores[name as keyof typeof stores]
   for (const [name, minutes] of Object.entries(points))
     await addPoint(getStore(name), formatPointId(new Date(ago(minutes)), 'full'))
+  for (const store of installation.database ? Object.values(stores) : [])
+    await addPoint(store, formatPointId(new Date(ago(50)), 'manual'), { source: 'shop' })
   const reads: string[] = []
   const repositoryDriver = async (_: string, __?: string, repository?: string, walRepository?: string) => ({
     externalRepository: { check: async () => [{ ok: isHost }] } as never,
@@ -110,6 +117,16 @@ describe('without a site', () => {
   it('the WAL that an old primary archived after a failover does not count', async () => {
     const overview = await collect({ source: TWO_REGIONS, windows: { main: [60, 1], dr: [60, 9, 2] } })
     expect(overview.sources[0]?.withoutSite?.map(({ upTo }) => upTo)).toEqual([ago(9), ago(60)])
+  })
+
+  it('a database is restored up to the end of the WAL of its server', async () => {
+    const options = await install({ source: BASEBACKUP, database: true })
+    const { sources } = await createOverviewCollector(options)()
+    expect(sources.find(({ source }) => source === 'shop')?.withoutSite?.map(({ upTo }) => upTo)).toEqual([
+      ago(2),
+      ago(1),
+    ])
+    expect((await checkSiteLoss(options, ['shop']))[0]?.detail).toContain(ago(2))
   })
 
   it('WAL does not count after a gap', async () => {
