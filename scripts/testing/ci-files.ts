@@ -81,4 +81,4 @@ export const CI_FILES = [...DATA_LOSS_GUARDS, ...RESTORES_IN_PLACE, ...FAILOVER,
 )
 
 /** The toolbox programs that these files need in addition to Patroni and the fast suite's programs. */
-export const CI_PROGRAMS = ['gpg', 'gpgconf', 'gpg-agent', 'postgres-17', 'postgres-18', 'versitygw']
+export const CI_PROGRAMS = ['gpg', 'gpgconf', 'gpg-agent', 'postgres-14', 'postgres-17', 'postgres-18', 'versitygw']
