@@ -6,6 +6,7 @@ import { awaitApprovedPlan, buildReadyPlan, probeAndPlan } from './failover-step
 import { protectNewPrimary } from './failover-steps/protect-primary.ts'
 import { openOldSite } from './failover-steps/rejoin.ts'
 import { rebuildSite } from './failover-steps/rewind-or-clone.ts'
+import { startReadinessCheck } from './failover-steps/start-readiness-check.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { withSwitchLocks } from './failover-steps/switch-locks.ts'
 import { switchOver } from './failover-steps/switch-over.ts'
@@ -19,6 +20,7 @@ import { defineWorkflow } from './lib/define-workflow.ts'
  */
 export const failback = defineWorkflow('failback', {
   kind: 'failback',
+  onEnd: startReadinessCheck,
   async execute({ group, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)

@@ -5,6 +5,7 @@ import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { awaitApprovedPlan, buildReadyPlan } from './failover-steps/probe-and-plan.ts'
 import { protectNewPrimary } from './failover-steps/protect-primary.ts'
 import { openOldSite } from './failover-steps/rejoin.ts'
+import { startReadinessCheck } from './failover-steps/start-readiness-check.ts'
 import { createStepRunner } from './failover-steps/step-runner.ts'
 import { withSwitchLocks } from './failover-steps/switch-locks.ts'
 import { switchOver } from './failover-steps/switch-over.ts'
@@ -23,6 +24,7 @@ import { workflowFailure } from './lib/failure.ts'
  */
 export const failover = defineWorkflow('failover', {
   kind: ({ mode }) => mode,
+  onEnd: startReadinessCheck,
   async execute({ group, mode, to, acceptLoss, skipSteps, failedAt, requestedBy, reason, scenario }, run) {
     const operator = createOperatorControl(run)
     const steps = createStepRunner(run, operator)

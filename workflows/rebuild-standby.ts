@@ -5,6 +5,7 @@ import { createOperatorControl } from './failover-steps/operator-actions.ts'
 import { probeAndPlan } from './failover-steps/probe-and-plan.ts'
 import { awaitStreaming, recordEvidence } from './failover-steps/rejoin.ts'
 import { fenceStandbySite, NO_LOST_WRITES, rebuildSite, removeOldData } from './failover-steps/rewind-or-clone.ts'
+import { startReadinessCheck } from './failover-steps/start-readiness-check.ts'
 import { createStepRunner, type GroupJob } from './failover-steps/step-runner.ts'
 import { control, siteWorker, WHILE_REPLAYING } from './lib/activity-options.ts'
 import { defineWorkflow } from './lib/define-workflow.ts'
@@ -23,6 +24,7 @@ const RESTART_TIMEOUT_MS = 30_000
  */
 export const rebuildStandby = defineWorkflow('rebuildStandby', {
   kind: 'rebuildStandby',
+  onEnd: startReadinessCheck,
   async execute({ group, discardOldData }, run) {
     // A child run never waits for an operator. Its parent reports the failure.
     const steps = createStepRunner(run, workflowInfo().parent ? undefined : createOperatorControl(run))

@@ -22,6 +22,7 @@ import { omittedNames } from '../../src/core/points/omissions.ts'
 import { type ReplicationLag, measureLag } from '../../src/failover/lag-and-slots.ts'
 import { selectOutageStart } from '../../src/failover/outage-start.ts'
 import { checkServerHealth } from '../../src/failover/checks/archiver-and-slots.ts'
+import { checkLogicalReplication } from '../../src/failover/checks/logical-replication.ts'
 import { findSiteArchive } from '../../src/failover/checks/wal-commands.ts'
 import { checkStandbySettings } from '../../src/failover/checks/standby-settings.ts'
 import { type Site, siteConnectionString } from '../../src/failover/site.ts'
@@ -100,7 +101,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
   const streamSlots = listStreamSlots(config, name)
   const primary = { ...(await resolveNode(group, from, facts[from]?.cluster?.host, signal)), streamSlots }
   const standby = { ...(await resolveNode(group, to, facts[to]?.cluster?.host, signal)), streamSlots }
-  const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby)
+  const measured = await measureLag(facts[from]?.role === 'primary' ? primary : undefined, standby, facts[to]?.timeline)
   const sites = { group: name, mode, from, to, facts }
   const lag = addProof(
     summarizeLag(measured, facts, decision, createWalCommands(config, group, primary) !== undefined),
@@ -112,6 +113,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
   const own = [group.database.slot, ...streamSlots]
   if (isSwitch) checks.push(...checkMissingSlots({ from, to, facts, own }), ...checkSynchronous(sites))
   if (isSwitch && measured.known) checks.push(...(await checkReplicationClients(primary, standby)))
+  if (isSwitch) checks.push(...(await checkLogicalReplication({ mode, primary, standby, facts })))
   const readable = [primary, standby].find((site) => facts[site.name]?.role !== 'down')
   if (isSwitch && readable) checks.push(...(await checkUnloggedTables(readable, to)))
   // Skipped in an unplanned failover, where these checks would prolong the outage without changing the decision.
@@ -126,17 +128,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
     })
   const settings = mode === 'failback' ? [] : checkStandbySettings(name, from, to, facts)
   checks.push(...settings)
-  const replayProblem = explainHeldReplay(measured, settings)
-  // Blocks a planned switchover: clients would have no service while the standby fails to catch up with the fenced
-  // primary.
-  if (isSwitch && replayProblem)
-    checks.push({
-      id: 'standby-replays',
-      name: 'standby replays',
-      ok: false,
-      blocking: mode === 'planned',
-      detail: `${to}: ${replayProblem}`,
-    })
+  if (isSwitch) checks.push(...checkReplay(mode, to, explainHeldReplay(measured, settings)))
   const records = await inspectingRecords
   checks.push(...records.flatMap((record) => record.checks))
   if (mode === 'planned' && group.clientConnection)
@@ -179,7 +171,7 @@ export async function buildPlan(config: Config, request: PlanRequest, signal: Ab
       ...skipSteps.map((step) => `${step}: left out at the request of the operator`),
       ...(mode === 'unplanned' ? describeSignsOfLife(from, to, facts, ports[from]) : []),
       lag.text,
-      ...listFindings(checks),
+      ...listFindings(checks.filter(({ appliesIf }) => mode === 'unplanned' || !appliesIf)),
     ],
     approvals: { count: approvals.count, withinMs: parseDurationMs(approvals.within) },
   }
@@ -203,6 +195,16 @@ function describeClusters(group: FailoverGroupConfig, facts: FactsBySite): Pick<
     nodes: Object.fromEntries(clusters),
     silentHosts: Object.values(facts).flatMap(({ cluster }) => cluster?.silentHosts ?? []),
   }
+}
+
+/**
+ * Reports why the standby `to` does not replay. That blocks a planned switchover: clients would have no service while
+ * the standby fails to catch up with the fenced primary.
+ */
+function checkReplay(mode: FailoverMode, to: string, problem: string | undefined): ReadinessCheck[] {
+  if (!problem) return []
+  const detail = `${to}: ${problem}`
+  return [{ id: 'standby-replays', name: 'standby replays', ok: false, blocking: mode === 'planned', detail }]
 }
 
 /**

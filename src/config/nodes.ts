@@ -1,6 +1,6 @@
 /** Lists the servers on which a source or a site of a failover group can run. */
 import type { NodeConfig } from '../postgres/patroni/config.ts'
-import type { FailoverGroupConfig, SiteConfig } from './schema.ts'
+import { type FailoverGroupConfig, type SiteConfig, isCluster, type SourceConfig } from './schema.ts'
 import { formatConnection, parseConnection } from '../postgres/connection/conninfo.ts'
 
 /** The settings of a site as they apply to one of its servers. `address` is the server's own. */
@@ -40,4 +40,10 @@ export function pointToServer(connection: string, server: Address, all: readonly
   const list = { host: all.map(({ address }) => address).join(), port: all.map(getPort).join() }
   const change = { host: server.address, hostaddr: undefined, port: getPort(server), target_session_attrs: undefined }
   return formatConnection(params, { ...change, holdfast_servers: all.length > 1 ? formatConnection(list) : undefined })
+}
+
+/** Returns the nodes that a source lists itself, and the access to their Patroni if that is configured. */
+export function getClusterAccess(source: SourceConfig) {
+  const { nodes = [], patroni } = isCluster(source) ? source : {}
+  return { nodes, patroni }
 }

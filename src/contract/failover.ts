@@ -23,6 +23,13 @@ export interface ReadinessCheck {
    * True for a passed check whose `detail` describes a consequence of the failover. The plan and the result repeat it.
    */
   isAdvice?: boolean
+  /**
+   * Set for advice that applies only to one outcome of a switch, which is then degraded. Otherwise the result omits it.
+   *
+   * - `lostWrites`: the new primary may lack WAL of the old one.
+   * - `noStandby`: the old primary does not stream from the new one.
+   */
+  appliesIf?: 'lostWrites' | 'noStandby'
   detail: string
 }
 

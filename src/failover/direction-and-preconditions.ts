@@ -205,14 +205,15 @@ export function checkMissingSlots({ from, to, facts, own }: SlotCheckInput): Pla
     { id: 'replication-slots', name: 'replication slots', ok: true, blocking: false, isAdvice, detail },
   ]
   const old = facts[from]?.slots
+  const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
   if (!old) {
     if (facts[to]?.walLevel !== 'logical') return []
+    const except = synced.size > 0 ? `, except those of ${[...synced].join(', ')}` : ''
     return check(
       true,
-      `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new slots on ${to}`,
+      `Cannot read the slots of ${from}: subscriptions and other consumers of changes need new slots on ${to}${except}. They may have received writes that ${to} lacks, so let each read its tables again`,
     )
   }
-  const synced = new Set(facts[to]?.slots?.filter((slot) => slot.synced).map(({ name }) => name))
   const missing = old.filter(({ name }) => !own.includes(name) && !synced.has(name))
   const names = (kind: 'logical' | 'physical') => missing.filter((slot) => slot.kind === kind).map(({ name }) => name)
   const logical = names('logical')

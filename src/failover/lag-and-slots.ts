@@ -59,15 +59,23 @@ const PRIMARY_POSITION_SQL = `select case when pg_is_in_recovery() then null els
 /**
  * Measures the standby's lag. Returns `known: false` if a site is unreachable. The standby is queried first, so
  * concurrent writes count as lag and the result is never too low.
+ *
+ * @param followedTimeline - The standby's timeline according to its host. Without a stream, the server itself may
+ *   report an earlier one.
  */
-export async function measureLag(primary: Site | undefined, standby: Site): Promise<ReplicationLag> {
+export async function measureLag(
+  primary: Site | undefined,
+  standby: Site,
+  followedTimeline = 0,
+): Promise<ReplicationLag> {
   let row: StandbyRow
   try {
     row = await withSite(standby, (client) => queryRow<StandbyRow>(client, STANDBY_STATUS_SQL))
   } catch (error) {
     return { known: false, streaming: false, reason: `site ${standby.name} does not answer: ${messageOf(error)}` }
   }
-  const { streaming, timeline, received, replayed } = row
+  const { streaming, received, replayed } = row
+  const timeline = Math.max(row.timeline, followedTimeline)
   const status = {
     streaming,
     timeline,

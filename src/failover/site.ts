@@ -19,6 +19,7 @@ import { processesIn } from '../util/process/find-processes.ts'
 import type { Endpoint } from '../util/process/sandbox.ts'
 import { isStartBlocked, readSiteControlData, type SiteControlData } from './control-data.ts'
 import { readEpoch } from './epoch.ts'
+import { readFollowedTimeline } from './followed-timeline.ts'
 import { readPromotionRecords } from './promotion-records.ts'
 
 /**
@@ -179,7 +180,10 @@ export async function inspectSite(site: Site): Promise<SiteState> {
   ])
   const control = await readSiteControlData(site).catch(() => undefined)
   const { promotedEpoch } = await readPromotionRecords(site)
-  return { running: pids.length > 0, pids, isFenced, epoch, promotedEpoch, ...stateFromControlData(control), ...answer }
+  const state = { ...stateFromControlData(control), ...answer }
+  if (state.role !== 'primary' && state.timeline !== undefined)
+    state.timeline = await readFollowedTimeline(site, state.timeline, answer.lsn)
+  return { running: pids.length > 0, pids, isFenced, epoch, promotedEpoch, ...state }
 }
 
 function stateFromControlData(control: SiteControlData | undefined): Partial<SiteState> {
@@ -212,7 +216,7 @@ interface SitePosition {
 
 /**
  * Reads the role, WAL position and timeline in one statement. A standby that is not streaming may report an outdated
- * timeline.
+ * timeline, which {@link readFollowedTimeline} corrects.
  */
 export const readPosition = (client: Client): Promise<SitePosition> => queryRow(client, POSITION_SQL)
 

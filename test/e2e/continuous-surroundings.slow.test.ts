@@ -3,8 +3,9 @@ import { join } from 'node:path'
 import { describe, expect, it, onTestFinished, vi } from 'vitest'
 import { createCleanup } from '../../scripts/quickstart/stack.ts'
 import { createCluster, createPostgresDir, OS_USER } from '../../scripts/toolbox/postgres.ts'
+import { loadConfig } from '../../src/config/load.ts'
+import type { DoctorCheck } from '../../src/monitoring/doctor/report.ts'
 import { queryColumn } from '../../src/postgres/connection/client.ts'
-import { callPatroni } from '../../src/postgres/patroni/api.ts'
 import { findWalStream } from '../../src/temporal/wal-streams.ts'
 import { run } from '../../src/util/process/run.ts'
 import { holdfast } from '../support/cli.ts'
@@ -81,8 +82,28 @@ describe('WAL streaming', { timeout: 600_000 }, () => {
       if (stdout === '') throw new Error(stderr)
       return JSON.parse(stdout)
     }
-    const json = { ignore_slots: [{ name: findWalStream(app.config, 'shop')?.slot }] }
-    await callPatroni(nodes[0].api, 'PATCH', '/config', { json })
+
+    // init names the slot of the installation that it writes.
+    const otherFile = join(bed.dir, 'other', 'holdfast.yaml')
+    const init = await holdfast([
+      '--config',
+      otherFile,
+      'init',
+      '--continuous',
+      '--connection',
+      `host=${nodes[0].address} port=${bed.port} user=repl password=repl-secret`,
+    ])
+    const otherSlot = findWalStream(await loadConfig(otherFile), 'whole-server')?.slot
+    expect(init.stdout).toMatch(new RegExp(`Patroni .* --set slots.${otherSlot}.type=physical.*The cost: `))
+
+    const checkSlot = async () =>
+      (await cli('doctor', '--only', 'sources')).checks.find(({ name }: DoctorCheck) => name === 'permanent slot')
+    const advice: DoctorCheck = await checkSlot()
+    expect(advice).toMatchObject({ ok: false, next: expect.stringContaining('max_slot_wal_keep_size') })
+    const [program = '', ...args] = nodes[0].ctl
+    const printed = /patronictl (.*?)\. /.exec(advice.next ?? '')?.[1]?.split(' ') ?? []
+    await run({ program, args: [...args, ...printed, '--force', '--quiet'] })
+    await expect.poll(checkSlot, WAIT).toMatchObject({ ok: true, detail: expect.stringContaining('on every node') })
     await cli('apply')
     const write = async (node: TestNode, id: number) => {
       await node.query(`insert into writes values (${id})`)
@@ -95,11 +116,19 @@ describe('WAL streaming', { timeout: 600_000 }, () => {
 
     await switchLeader(nodes[0], nodes[1])
     await write(nodes[1], 2)
+    // With ignore_slots, the slot of the old leader would stay behind, and keep its WAL.
+    const [segment] = await nodes[1].query('select pg_switch_wal() as lsn')
+    await write(nodes[1], 20)
+    const slot = findWalStream(app.config, 'shop')?.slot
+    const hasAdvanced = `select from pg_replication_slots where slot_name = '${slot}' and restart_lsn > '${segment?.['lsn']}'`
+    await expect.poll(() => nodes[0].query(hasAdvanced), WAIT).toHaveLength(1)
     await switchLeader(nodes[1], nodes[0])
     await write(nodes[0], 3)
     expect(await cli('wal', 'list', 'shop')).toMatchObject({ gaps: [] })
     const { connection, instance } = await cli('restore', 'shop', '--target', 'end-of-log')
     bed.cleanup.add(() => cli('instance', 'discard', 'shop', instance))
-    expect((await queryColumn(connection, 'select id from public.writes order by id')).map(Number)).toEqual([1, 2, 3])
+    expect((await queryColumn(connection, 'select id from public.writes order by id')).map(Number)).toEqual([
+      1, 2, 3, 20,
+    ])
   })
 })

@@ -7,7 +7,7 @@ import { awaitUnattendedResult } from '../../scripts/quickstart/session.ts'
 import { createCleanup, type Stack, startStack } from '../../scripts/quickstart/stack.ts'
 import { approveAs, killServer } from '../../scripts/quickstart/steps-failover.ts'
 import { STREAMING_SETTINGS, startStreaming, streamWal } from '../../scripts/quickstart/streaming.ts'
-import type { PairSite } from '../../scripts/toolbox/pair.ts'
+import { awaitStreaming, type PairSite } from '../../scripts/toolbox/pair.ts'
 import {
   describeExport,
   type FailoverPlan,
@@ -114,6 +114,32 @@ test('a planned switch moves the slot, and leaves no gap if the receiver lags', 
   await answer(cli('backup', 'shop', '--kind', 'full'))
   expect(await listGaps()).toEqual([])
   expect({ east: await hasSlot(east), west: await hasSlot(west) }).toEqual({ east: false, west: true })
+})
+
+test('the plan finds later WAL in the archive before the first restartpoint of the new standby', async () => {
+  const { primary: east, standby: west } = stack.pair
+  const [{ primary_conninfo: connection } = {}] = await east.query('show primary_conninfo')
+  const connectTo = async (conninfo: unknown) => {
+    await east.query(`alter system set primary_conninfo = $$${conninfo}$$`)
+    await east.query('select pg_reload_conf()')
+  }
+  await connectTo('host=127.0.0.9 port=1')
+  await expect.poll(() => east.query('select from pg_stat_wal_receiver'), POLL).toEqual([])
+  await west.query('create table only_in_archive ()')
+  const [row] = await west.query('select pg_current_wal_flush_lsn() as lsn')
+  const isStored = `select from pg_stat_replication where write_lsn >= '${row?.['lsn']}'`
+  await expect.poll(() => west.query(isStored), POLL).toHaveLength(1)
+
+  const args = [{ group: 'shop', reason: 'test', requestedBy: 'ana', mode: 'unplanned', acceptLoss: true }]
+  const handle = await stack.client.workflow.start('failover', { taskQueue: 'holdfast', workflowId: 'failover', args })
+  const readPreview = async () => (await holdfast(cli('run', 'show', 'failover'))).stdout
+  await expect.poll(readPreview, POLL).toContain('promote east')
+  const preview = await readPreview()
+  await handle.cancel()
+  await expect(handle.result()).rejects.toThrow()
+  await connectTo(connection)
+  await awaitStreaming(west)
+  expect(preview).toContain('It first fetches')
 })
 
 test('an unplanned failover leaves no gap if the receiver is late, and takes dumps meanwhile', {

@@ -92,4 +92,12 @@ test('a planned failover and a failback each leave one writable primary with all
   expect(failback.backup).toBeTruthy()
   await expectRoles(east, west, 3)
   expect(await readStartingSite('failback')).toBe('west')
+
+  // The schedules are postponed, so only the failback can have started this check.
+  const readGroup = async () => {
+    const { stdout } = await holdfast(['--config', stack.configFile, '--json', 'status'])
+    const [{ checked, lastSwitch }] = JSON.parse(stdout).groups
+    return { ...checked, isCurrent: checked.at >= lastSwitch.endedAt }
+  }
+  await expect.poll(readGroup, { timeout: 60_000 }).toMatchObject({ isCurrent: true, primary: 'east', ready: true })
 })

@@ -2,9 +2,6 @@
 import { rm, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, test } from 'vitest'
-import { buildPlan } from '../../activities/failover/build-plan.ts'
-import { createHostActivities } from '../../activities/failover/host-steps.ts'
-import type { Services } from '../../activities/runtime/services.ts'
 import { awaitStreaming, createPair, type Pair } from '../../scripts/toolbox/pair.ts'
 import { createPostgresDir, postgresCommand } from '../../scripts/toolbox/postgres.ts'
 import { startPatroni } from '../../scripts/toolbox/patroni.ts'
@@ -21,13 +18,15 @@ import { withClient } from '../../src/postgres/connection/client.ts'
 import { type Daemon, startDaemon } from '../../src/util/process/run.ts'
 import { inActivity } from '../support/activity.ts'
 import { catchUp, type Side, sideOf } from '../support/failback.ts'
+import { createPlanner, type Planner } from '../support/failover-plans.ts'
 import { QUIET } from '../support/sites.ts'
 
 let pair: Pair
 let east: Side
 let west: Side
 let config: Config
-let host: ReturnType<typeof createHostActivities>
+let host: Planner['host']
+let plan: Planner['plan']
 let epoch = 0
 const daemons: Daemon[] = []
 const POLL = { timeout: 60_000, interval: 200 }
@@ -41,18 +40,7 @@ beforeAll(async () => {
   })
   east = sideOf(pair, pair.primary)
   west = sideOf(pair, pair.standby)
-  const group = {
-    primary: 'east',
-    sites: { east: pair.primary.config, west: pair.standby.config },
-    database: pair.database,
-    fence: [{ type: 'stop-instance', timeout: '20s' }],
-    traffic: [],
-    steps: { before: [], after: [] },
-    maxLag: '16MB',
-    approvals: { count: 0, within: '1m' },
-  }
-  config = { failoverGroups: { shop: group }, sources: {} } as unknown as Config
-  host = createHostActivities({ config } as Services)
+  ;({ config, host, plan } = createPlanner(pair))
 })
 afterAll(async () => {
   await stopDaemons()
@@ -61,12 +49,6 @@ afterAll(async () => {
 
 const stopDaemons = () => Promise.all(daemons.splice(0).map((daemon) => daemon.stop({ graceMs: 1_000 })))
 const on = (site: string) => ({ group: 'shop', site })
-const inspect = (site: string) => inActivity(() => host.inspect(on(site)))
-
-async function plan(mode: FailoverMode) {
-  const facts = { east: await inspect('east'), west: await inspect('west') }
-  return buildPlan(config, { group: 'shop', mode, facts }, new AbortController().signal)
-}
 
 const findCheck = async (mode: FailoverMode, name: string) =>
   (await plan(mode)).checks.find((check) => check.name === name)

@@ -96,6 +96,12 @@ export function failovers(): Scenario[] {
       meanwhile: approval,
     },
     {
+      name: 'failover-closing-check',
+      type: 'failover',
+      input: { ...FAILOVER, mode: 'planned' },
+      fakes: failoverGroupFakes(noApproval),
+    },
+    {
       name: 'failover-attested',
       type: 'failover',
       input: FAILOVER,

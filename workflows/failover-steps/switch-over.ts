@@ -231,6 +231,11 @@ async function completeSwitchOver(
   if (rejoined?.isStreaming) await joinOtherNodes(job, { site: from, primary: to }, plan.fromHost)
   const loss = describeDataLoss(plan, fence, drain, promote)
   await recordPossibleLoss(job, { loss, drain, promote }, clock.getFenceTime())
+
+  // Even without a lost acknowledged commit, logical replication may have passed on WAL that the new primary lacks.
+  const outcome = { lostWrites: !fence.verified || !drain.reachable, noStandby: !rejoined?.isStreaming }
+  for (const finding of listFindings(plan.checks.filter(({ appliesIf }) => appliesIf && outcome[appliesIf])))
+    steps.waive('promoteReplica', finding)
   return {
     group,
     mode: job.mode,
@@ -251,6 +256,6 @@ async function completeSwitchOver(
     firstWrite: testWrite ?? { at: '', site: to, checks: [] },
     dnsCacheExpiresAt: traffic?.dnsCacheExpiresAt || undefined,
     isStandbyStreaming: rejoined?.isStreaming ?? false,
-    notes: unlessEmpty(listFindings(plan.checks)),
+    notes: unlessEmpty(listFindings(plan.checks.filter(({ appliesIf }) => !appliesIf))),
   }
 }

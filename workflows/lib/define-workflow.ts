@@ -33,6 +33,8 @@ interface WorkflowDefinition<T extends WorkflowType> {
    */
   lock?(input: ParsedInput<T>): LockOptions
   execute(input: ParsedInput<T>, run: Run): Promise<WithoutCompletion<WorkflowResult<T>>>
+  /** Runs last, after the audit record, and must not throw. `failure` is the error of the run, if it has failed. */
+  onEnd?(input: ParsedInput<T>, failure?: unknown): Promise<void>
 }
 
 /**
@@ -42,7 +44,7 @@ interface WorkflowDefinition<T extends WorkflowType> {
  */
 export function defineWorkflow<T extends WorkflowType>(
   workflow: T,
-  { kind, isAudited, lock, execute }: WorkflowDefinition<T>,
+  { kind, isAudited, lock, execute, onEnd }: WorkflowDefinition<T>,
 ) {
   return async (rawInput: WorkflowInput<T>): Promise<WorkflowResult<T>> => {
     const input = parseInput(workflow, rawInput)
@@ -63,6 +65,11 @@ export function defineWorkflow<T extends WorkflowType>(
       details: { asOf, depth, repository },
     }
     const completion = isAudited === false ? withOutcome(run, body) : withAuditRecord(run, subject, body)
+    if (onEnd)
+      await completion.then(
+        () => onEnd(input),
+        (failure: unknown) => onEnd(input, failure),
+      )
     const result = (await completion) as WorkflowResult<T>
     const nextWorkflows = unlessEmpty(listNextWorkflows(workflow, result))
     return nextWorkflows ? { ...result, nextWorkflows } : result

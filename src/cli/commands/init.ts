@@ -32,7 +32,7 @@ import {
 import { parseNewLocation } from '../../repository/new-location.ts'
 import { formatWarnings } from '../../results/format-result.ts'
 import type { CliCommand } from '../global-options-and-errors.ts'
-import { CLUSTER_SOURCE, requireStreamableServer } from '../init/continuous.ts'
+import { adviseOnPatroni, CLUSTER_SOURCE, isManagedByPatroni, requireStreamableServer } from '../init/continuous.ts'
 
 const SETTING_OPTION = [
   '--setting <key=value>',
@@ -127,6 +127,7 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
       throw errors.inputInvalid('--continuous needs a server', { object: '--connection', next: INIT_EXAMPLE })
     server = { ...server, warnings: [...server.warnings, ...(await requireStreamableServer(server))] }
   }
+  const needsPermanentSlot = isContinuous && server && (await isManagedByPatroni(server))
   const isServerMissing = !server && connection !== false
   const isFrequent = frequent ?? (server !== undefined && !isContinuous && (await askForFrequentBackups(context)))
   await ensureBackupPrograms()
@@ -139,6 +140,8 @@ async function runInit(context: CommandContext, options: InitOptions): Promise<v
     connectionFile,
     isOneByOne: options.oneByOne,
   })
+  if (server && needsPermanentSlot)
+    server = { ...server, warnings: [...server.warnings, ...(await adviseOnPatroni(installation.config))] }
   const { address, version, provider, databases, warnings } = server ?? {}
   context.output.result(
     {

@@ -1,10 +1,14 @@
 /** The part of `init --continuous` that checks the server and writes the source whose WAL is streamed. */
+import { loadConfig } from '../../config/load.ts'
 import { errors } from '../../core/errors.ts'
 import { toWarnings, type Warning } from '../../core/warnings.ts'
 import type { DiscoveredServer } from '../../monitoring/doctor/find-server-and-databases.ts'
 import { formatConnection, queryRow, withClient } from '../../postgres/connection/client.ts'
+import { advisePermanentSlot } from '../../postgres/patroni/permanent-slot.ts'
+import { hasPatroniSession } from '../../postgres/replication/cluster-managers.ts'
 import { findIdleSlots } from '../../postgres/replication/idle-slots.ts'
 import { checkStreaming } from '../../postgres/replication/stream-slot.ts'
+import { findWalStream } from '../../temporal/wal-streams.ts'
 import { requiredCheck } from '../../driver-kit/checks.ts'
 
 /** The name of the source, and of its WAL archive. */
@@ -66,6 +70,19 @@ export async function requireStreamableServer(server: DiscoveredServer): Promise
 
   const slots = await findIdleSlots(connection, [], AbortSignal.timeout(30_000))
   return toWarnings('leftover', ...slots.map(({ detail, next }) => `${detail}. Next: ${next}`))
+}
+
+/** Returns true if Patroni manages the server. Throws SOURCE_UNREACHABLE if the server does not answer. */
+export function isManagedByPatroni(server: DiscoveredServer): Promise<boolean> {
+  const connection = formatConnection({ ...server.params, dbname: selectAdminDatabase(server) })
+  return withClient(connection, { isDirect: true }, hasPatroniSession)
+}
+
+/** Returns the advice for a server under Patroni. The name of the slot follows from the written `configFile`. */
+export async function adviseOnPatroni(configFile: string): Promise<Warning[]> {
+  const stream = findWalStream(await loadConfig(configFile), CLUSTER_SOURCE)
+  const advice = stream && advisePermanentSlot(stream.slot)
+  return toWarnings('settings', advice && `${advice.detail}. Next: ${advice.next}`)
 }
 
 /** The section `archives` of the configuration. */

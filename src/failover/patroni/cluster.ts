@@ -20,6 +20,7 @@ import {
   readClusterConfig,
   setPaused,
 } from '../../postgres/patroni/api.ts'
+import { formatPermanentSlotCommand } from '../../postgres/patroni/permanent-slot.ts'
 import { run, type RunResult } from '../../util/process/run.ts'
 import { runUnderEpoch } from '../epoch.ts'
 import { formatNodeAddresses, listNodes, type Site } from '../site.ts'
@@ -150,9 +151,7 @@ export async function listPatroniProblems(
     return [
       await checkMembersListed(node, listNodes(node)),
       pause && `Patroni is paused in ${node.name}: patronictl resume`,
-      isPrimary &&
-        !slots?.[slot] &&
-        `Patroni would drop the slot ${slot}: patronictl edit-config --set slots.${slot}.type=physical`,
+      isPrimary && !slots?.[slot] && `Patroni would drop the slot ${slot}: ${formatPermanentSlotCommand(slot)}`,
     ].filter((problem) => typeof problem === 'string')
   } catch (error) {
     return [describeWithAdvice(error)]

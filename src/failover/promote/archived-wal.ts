@@ -23,8 +23,8 @@ import { syncFolder } from '../../util/filesystem/durable-files.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { sendSignal } from '../../util/process/procfs.ts'
-import { readLatestTimeline } from '../rebuild/divergence.ts'
-import { listSitePids, querySite, type Site, withSite } from '../site.ts'
+import { readFollowedTimeline } from '../followed-timeline.ts'
+import { listSitePids, querySite, readPosition, type Site, withSite } from '../site.ts'
 import { listOrphanedTempDirs, nameProcessTempDir } from '../../util/filesystem/process-temp-dir.ts'
 
 /** Clients wait for both. A repository that is silent costs only the first. */
@@ -84,7 +84,8 @@ export async function catchUpFromArchive(standby: Site, archive: ArchiveReader):
 /** Yields the end of the standby's WAL after each segment. */
 async function* copySegments(standby: Site, archive: ArchiveReader, ownEnd: string): AsyncGenerator<bigint> {
   const walDir = join(standby.dataDir, 'pg_wal')
-  const timeline = await readLatestTimeline(standby)
+  const reported = await withSite(standby, readPosition)
+  const timeline = await readFollowedTimeline(standby, reported.timeline, reported.lsn ?? undefined)
   const { listing, range } = await findWalBeyond(archive, { timeline, lsn: ownEnd })
   const { segmentBytes } = listing
 

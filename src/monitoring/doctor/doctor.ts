@@ -2,6 +2,7 @@
 import type { Config } from '../../config/schema.ts'
 import type { OpenedServices } from '../../history/opened-services.ts'
 import { checkConfig, checkSecrets } from './keys-and-secrets.ts'
+import { checkPatroniSlots } from './patroni-slots.ts'
 import { DOCTOR_AREAS, type DoctorArea, createDoctorRecorder, type DoctorCheck, type DoctorRecorder } from './report.ts'
 import { checkDisks, checkRepositories, checkTemporal } from './repositories-and-temporal.ts'
 import { locateSources, omitRemoteSources, type SourceLocations } from './source-locations.ts'
@@ -32,6 +33,7 @@ export async function runChecks(
     async sources(recorder) {
       await checkSources(config, recorder, services, await locate())
       await checkWalSources(config, recorder, services, await locate())
+      await checkPatroniSlots(config, recorder, services, await locate())
     },
     servers: async (recorder) => checkServers(config, recorder, await locate()),
   }

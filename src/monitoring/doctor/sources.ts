@@ -52,7 +52,13 @@ import type { SourceLocations } from './source-locations.ts'
 import { backupGrants, fenceGrants, replicationGrants, verifyGrants } from './grants.ts'
 import { checkPostgresTls } from './tls.ts'
 import { resolveConnection } from '../../postgres/connection/configured-connection.ts'
-import { listGroupServers, listSiteServers, pointToServer, type SiteServer } from '../../config/nodes.ts'
+import {
+  getClusterAccess,
+  listGroupServers,
+  listSiteServers,
+  pointToServer,
+  type SiteServer,
+} from '../../config/nodes.ts'
 import { checkMembersListed, getPatroniUrl, type PatroniNode, requireControl } from '../../postgres/patroni/api.ts'
 import type { NodeConfig, PatroniConfig } from '../../postgres/patroni/config.ts'
 import { formatLoginName, requireLoginAllowed } from '../../postgres/privileges/temporary-login.ts'
@@ -262,7 +268,7 @@ export async function checkServers(
     })
   for (const [name, source] of listPostgresSources(config)) {
     if (isDropped(config, name) || (await isOnlyOnOtherHost(config, name, source, locations))) continue
-    const { nodes = [], patroni } = isCluster(source) ? source : {}
+    const { nodes, patroni } = getClusterAccess(source)
     for (const node of nodes)
       if (patroni) await checkPatroni(`${name} on ${node.address}`, { ...node, patroni }, recorder)
     await checkPatroniMembers(name, nodes, patroni, recorder)

@@ -5,6 +5,7 @@
 import { readFile } from 'node:fs/promises'
 import { basename, join } from 'node:path'
 import { isAccessiblePath } from '../../util/filesystem/missing-files.ts'
+import { type Client, queryColumn } from '../connection/client.ts'
 
 interface ClusterManager {
   name: string
@@ -23,10 +24,12 @@ interface ClusterManager {
   switchover: string
 }
 
+const PATRONI_SESSION = /^Patroni( |$)/
+
 const MANAGERS: ClusterManager[] = [
   {
     name: 'Patroni',
-    session: /^Patroni( |$)/,
+    session: PATRONI_SESSION,
     file: 'patroni.dynamic.json',
     program: /^patroni(ctl)?$/,
     switchover: 'patronictl switchover',
@@ -75,6 +78,10 @@ const CONFIG_FILES = ['postgresql.conf', 'postgresql.auto.conf', 'custom.conf']
  */
 const SESSIONS_SQL = `select distinct application_name as name from pg_stat_activity a join pg_roles r on r.oid = a.usesysid
   where r.rolsuper or r.rolreplication`
+
+/** Returns true if Patroni is connected to the server. Needs no privilege, and no access to the server's host. */
+export const hasPatroniSession = async (client: Client): Promise<boolean> =>
+  (await queryColumn(client, SESSIONS_SQL)).some((name) => PATRONI_SESSION.test(name))
 
 /** The places in which a manager leaves evidence. */
 interface ManagedServer {

@@ -3,7 +3,9 @@
  * has its own task queue.
  */
 import { randomUUID } from 'node:crypto'
+import { Context } from '@temporalio/activity'
 import { Client, Connection, type WorkflowHandle } from '@temporalio/client'
+import { ApplicationFailure } from '@temporalio/common'
 import { msToTs } from '@temporalio/common/lib/time.js'
 import { DefaultLogger, NativeConnection, Runtime } from '@temporalio/worker'
 import { createLockActivities } from '../../../activities/runtime/lock-client.ts'
@@ -56,8 +58,16 @@ async function createNamespace(connection: Connection): Promise<Client> {
   return client
 }
 
-/** Uses the shared Temporal server under vitest, and starts one otherwise. */
-export async function openStage(): Promise<Stage> {
+const isClosingCheck = (): boolean =>
+  /^evaluateReadiness\/.*\/closing-/.test(Context.current().info.workflowExecution?.workflowId ?? '')
+
+/**
+ * Uses the shared Temporal server under vitest, and starts one otherwise.
+ *
+ * @param options - Without `runsClosingChecks`, the readiness check after a switch or a rebuild fails immediately. It
+ *   outlives that run, so it would call the activities of the next test.
+ */
+export async function openStage({ runsClosingChecks = false } = {}): Promise<Stage> {
   const shared = process.env[SHARED_TEMPORAL_VARIABLE]
   const server = shared ? { address: shared, stop: async () => {} } : await startTemporal()
   const connection = await Connection.connect({ address: server.address })
@@ -81,6 +91,7 @@ export async function openStage(): Promise<Stage> {
         Object.entries<Fakes[string]>({ ...createLockActivities({ client }), ...fakes }).map(([name, run]) => [
           name,
           async (input: unknown) => {
+            if (!runsClosingChecks && isClosingCheck()) throw ApplicationFailure.nonRetryable('not part of the test')
             ran.push(name)
             return run(input)
           },

@@ -40,6 +40,11 @@ it('accepts a slot that PostgreSQL synchronizes to the standby', () => {
   ])
 })
 
+it('does not ask for a new slot in place of a synchronized one if the old primary cannot be read', () => {
+  const [check] = checkSlots({}, { walLevel: 'logical', slots: [slot('cdc', 'logical', true)] })
+  expect(check?.detail).toContain('need new slots on west, except those of cdc')
+})
+
 it('warns that the slots of the old primary are unknown only if wal_level is logical', () => {
   expect(checkSlots({}, { walLevel: 'logical' })).toMatchObject([{ isAdvice: true, blocking: false }])
   expect(checkSlots({}, { walLevel: 'replica' })).toEqual([])

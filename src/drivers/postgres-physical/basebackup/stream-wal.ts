@@ -293,7 +293,7 @@ function createSlotKeeper(job: StreamJob, { segmentBytes }: StreamedServer) {
     const update = async (client: Client) => {
       // The slot keeps the segment of the last stored byte, which the next receiver compares.
       const { isCreated, warning } = await holdWal(client, job.slot, storedLsn - 1n)
-      const dropped = `the slot ${job.slot} was dropped or invalidated. Patroni drops it unless ignore_slots names it`
+      const dropped = `the slot ${job.slot} was dropped or invalidated. Patroni drops it unless it is a permanent slot: see holdfast doctor --all`
       job.onSlotChecked(isCreated ? dropped : warning)
       if (pieceCount >= MAX_PIECES) await client.query('select pg_switch_wal()')
     }
