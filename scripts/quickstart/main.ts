@@ -104,7 +104,7 @@ async function main(): Promise<number> {
     },
     onPage: (stack, url) => {
       announcePage = async () => {
-        // After the failback, the readiness of the group is unknown until its next scheduled check.
+        // If the steps ended before a failover, the readiness of the group is unknown until its scheduled check.
         for (const group of Object.keys(stack.config.failoverGroups)) {
           const run = { taskQueue: 'holdfast', workflowId: `evaluateReadiness/${group}/quickstart`, args: [{ group }] }
           await stack.client.workflow.start('evaluateReadiness', run)
