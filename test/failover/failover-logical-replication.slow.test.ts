@@ -24,7 +24,9 @@ const findAdvice = ({ checks }: FailoverPlan, id: string) => checks.find((check)
 const subscribeToOrders = ({ place }: Side) =>
   partner.query(`create subscription reports connection '${place.connection()}' publication orders with (failover)`)
 const subscribeToPrices = ({ place }: Side) =>
-  place.query(`create subscription "Prices" connection '${partner.connection()}' publication prices`)
+  place.query(
+    `create subscription "Prices" connection '${partner.connection()}' publication prices with (slot_name = 'prices')`,
+  )
 
 async function reloadWith({ place }: Side, setting: string): Promise<void> {
   await place.query(`alter system set ${setting}`)
