@@ -11,6 +11,7 @@ import { type Cluster, createAccessibleTempDir, createCluster } from '../../scri
 import { startTemporal } from '../../scripts/toolbox/temporal.ts'
 import { connectClient } from '../../src/util/network/temporal-connection.ts'
 import { quoteIdentifier } from '../../src/postgres/sql/quote.ts'
+import { REPOSITORY_ID_KEY } from '../../src/repository/stores/repository-id.ts'
 import { startDaemon } from '../../src/util/process/run.ts'
 import type { Overview } from '../../src/monitoring/status/health.ts'
 import { answer, holdfast } from '../support/cli.ts'
@@ -111,6 +112,27 @@ describe('a server source', { timeout: 240_000 }, () => {
     expect(await listNames()).toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE })
     await restoreOffline(ODD_SOURCE, 'test_copy')
     expect(await cluster.query('select from marker', 'test_copy')).toEqual([])
+    await expect.poll(listProblems, WAIT).toEqual([])
+  })
+
+  it('keeps the databases in the status if the inventory and the repository ID have expired', async () => {
+    const [folder, idFile] = [join(dir, 'repository/holdfast/databases'), join(dir, 'repository', REPOSITORY_ID_KEY)]
+    const id = await readFile(idFile)
+    await daemon?.stop({ graceMs: 60_000 })
+    await rm(folder, { recursive: true })
+    const expectDatabases = async () => {
+      const { sources, retiredSources } = JSON.parse((await holdfast(cli('status', '--repo-only', '--json'))).stdout)
+      expect(retiredSources).toBeUndefined()
+      expect(sources).toMatchObject([{ source: ODD_SOURCE }, { source: 'shop' }])
+    }
+    await expectDatabases()
+    await rm(idFile)
+    await expectDatabases()
+
+    await writeFile(idFile, id)
+    daemon = await start('up', 'up', '--port', String(await freePort()))
+    await expect.poll(() => readdir(join(folder, 'v1/all-databases')), WAIT).toEqual(['000000000001.json'])
+    expect(await listNames()).toEqual({ shop: 'shop', [ODD_NAME]: ODD_SOURCE })
     await expect.poll(listProblems, WAIT).toEqual([])
   })
 

@@ -1,7 +1,8 @@
 /**
  * Removes records from a folder repository behind Holdfast's back, with the real workflows, activities and commands.
  */
-import { mkdir, readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
+import { randomBytes } from 'node:crypto'
+import { mkdir, readdir, readFile, rename, rm, stat, writeFile } from 'node:fs/promises'
 import { join } from 'node:path'
 import { afterAll, beforeAll, expect, test } from 'vitest'
 import { createSetActivities } from '../../activities/backup/sets.ts'
@@ -70,6 +71,7 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
   await hide(pointPrefix('documents', newest.id))
 
   expect((await status()).sources).toMatchObject([{ health: 'failing' }])
+  expect(JSON.stringify((await status()).reasons)).not.toContain('lifecycle')
   const { state } = await createNotifyActivities(restart()).detectIncidents(null)
   expect(state.threads.filter(({ severity }) => severity === 'P1')).toMatchObject([{ id: 'loss/hot' }])
   const verified = await cli('audit', 'verify')
@@ -96,6 +98,42 @@ test('a hidden recovery point is a P1, fails audit verify and makes a restore wa
   expect(await acceptLoss(cli)).toMatchObject({ code: 0 })
   expect(await listMissing()).toEqual([])
   expect(await cli('audit', 'verify')).toMatchObject({ code: 0 })
+})
+
+test('after the oldest objects have expired, no delta counts, and only an acceptance and a backup end the alarms', async () => {
+  const { backUp, dir, hot, config, configFile, status, cli } = await install()
+  await writeFile(join(dir, 'documents', 'large'), randomBytes(2 ** 20))
+  const full = await backUp()
+  const expiry = Date.now()
+  await writeFile(join(dir, 'documents', 'marker'), 'changed')
+  expect((await backUp()).parents).toEqual([full.id])
+  for (const key of await readdir(hot, { recursive: true })) {
+    const file = await stat(join(hot, key))
+    if (file.isFile() && file.mtimeMs < expiry) await rm(join(hot, key))
+  }
+  const listCodes = async () => (await status()).reasons.map(({ code }) => code)
+
+  const { reasons, sources } = await status()
+  expect(sources[0]).toMatchObject({ newestVerified: undefined, lossSeconds: undefined })
+  expect(reasons[0]).toMatchObject({ code: 'recordsMissing', detail: expect.stringContaining('lifecycle rule') })
+  expect((await cli('audit', 'verify')).stdout).toContain('lifecycle rule')
+
+  // A new ID would start without expected records.
+  const id = String(config.repositories['hot']?.id)
+  const text = await readFile(configFile, 'utf8')
+  expect((await acceptLoss(cli)).stderr).toContain(`holdfast repository init hot --id ${id}`)
+  await writeFile(configFile, text.replace(new RegExp(`.*${id}.*\n`), ''))
+  expect(await cli('repository', 'init', 'hot')).toMatchObject({ code: 4, stderr: expect.stringContaining('--id') })
+  await writeFile(configFile, text)
+  expect(await cli('repository', 'init', 'hot', '--id', id)).toMatchObject({ code: 0 })
+  expect(await listCodes()).toContain('recordsMissing')
+
+  expect(await acceptLoss(cli)).toMatchObject({ code: 0 })
+  expect(await listCodes()).not.toContain('recordsMissing')
+  expect(await listCodes()).toContain('baseMissing')
+  const next = await backUp()
+  expect(await listCodes()).not.toContain('baseMissing')
+  expect((await status()).sources[0]?.newestVerified).toBe(next.id)
 })
 
 test('retention raises no alarm, and does not delete a recovery point whose hold was hidden', async () => {

@@ -9,6 +9,7 @@ import { type S3Server, startS3 } from '../../../../../scripts/toolbox/s3.ts'
 import { mapConcurrently } from '../../../../../src/util/concurrency/parallel.ts'
 import { createS3Store } from '../../../../../src/repository/stores/s3/store.ts'
 import { computeCrc32, listObjects, readObject, type Store } from '../../../../../src/repository/stores/store.ts'
+import { guardWrites, REPOSITORY_ID_KEY } from '../../../../../src/repository/stores/repository-id.ts'
 import { requireVersions } from '../../../../../src/repository/stores/versions.ts'
 import { findHiddenObjects, planUndelete } from '../../../../../src/repository/undelete.ts'
 import { startFlakyProxy } from '../../../../support/flaky-proxy.ts'
@@ -140,6 +141,22 @@ for (const program of ['versitygw', 'weed'] as const)
       expect(histories.map(({ key, versions, markers }) => [key, versions.length, markers.length])).toEqual(
         keys.map((key) => [key, 1, 1]),
       )
+    })
+
+    it('advises undelete only if the bucket has a version of the missing object', async () => {
+      const { thief, open, store, put } = await setUp()
+      await server.createBucket('unversioned')
+      const advise = (to: Store) =>
+        guardWrites(to, { name: 'hot', id: 'a1', canBeUnmounted: false })
+          .checkId?.()
+          .catch(({ next }) => next)
+      for (const without of [store, open({ bucket: 'unversioned' })]) {
+        expect(await advise(without)).not.toContain('undelete')
+        expect(await advise(without)).toContain('holdfast repository init hot --id a1')
+      }
+      await put(REPOSITORY_ID_KEY)
+      await thief.hide(REPOSITORY_ID_KEY)
+      expect(await advise(store)).toContain('holdfast repository undelete hot')
     })
 
     it('refuses a bucket without versioning', async () => {
