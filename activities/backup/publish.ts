@@ -114,6 +114,7 @@ export function createPublishActivities(services: Services) {
       const isLong = Date.now() - Date.parse(staged.startedAt) > LOCK_EXTENSION_VALID_MS
       const refusal = isLong ? await extendLocks(store, { source, keys }) : undefined
       const lockWarning = refusal && describeShortLock(id, refusal)
+      const discovered = config.discovered?.get(source)
       const manifest: Manifest = {
         ...described,
         source,
@@ -130,6 +131,7 @@ export function createPublishActivities(services: Services) {
             : advanceGap(points, staged.startedAt, findBackupInterval(configured, input.repository)),
         encryption: { recipients: staged.recipients },
         parents,
+        discovered: discovered && { server: discovered.server, database: discovered.database },
         takeover: await readTakeoverNumber(services.client),
         warnings: [...(input.preflightWarnings ?? []), ...staged.warnings, ...toWarnings('object-lock', lockWarning)],
         workflowId: input.workflowId,

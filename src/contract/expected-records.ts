@@ -49,9 +49,15 @@ export interface MissingRecords {
   scope: string
   /** Sorted keys, such as `<id>/manifest.json`, or `<writer>/<number>.json` in the audit log. */
   keys: string[]
-  /** True if `repository undelete` supports the store. */
+  /** True if the repository has an older version of one of its missing records, as `repository undelete` needs. */
   canUndelete?: boolean
+  /** True if the repository has lost only its oldest records. See {@link LIFECYCLE_HINT}. */
+  isOldestFirst?: boolean
 }
+
+/** The likely cause of a loss with `isOldestFirst`, as sentences without a final period. */
+export const LIFECYCLE_HINT =
+  'Only the oldest records are missing, so a lifecycle rule or a cleanup job may be deleting objects by age. Exclude the repository from it, or the loss will continue'
 
 /** Returns the keys of missing records with their scope, such as `orders/<id>/manifest.json`. */
 export const listMissingKeys = (missing: readonly MissingRecords[]): string[] =>

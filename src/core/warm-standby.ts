@@ -1,4 +1,5 @@
 /** Decides which recovery point a warm standby should have, and which ones retention keeps for it. */
+import { hasCompleteChain } from './points/missing-parents.ts'
 import { isAbandonedPoint } from './points/forked-history.ts'
 import type { PointSummary, Shrink } from './records/schemas.ts'
 import { isFutureDated, newestFirst } from './points/selection-rules.ts'
@@ -30,14 +31,14 @@ export function listApplicablePoints(
  * Removes the failures that say something only about the stored objects of one repository, and nothing about the data.
  */
 const ignoreDamage = (points: readonly PointSummary[]): PointSummary[] =>
-  points.map((point) => (isDamaged(point) ? { ...point, verification: undefined } : point))
+  points.map((point) => ({ ...point, missingParent: undefined, ...(isDamaged(point) && { verification: undefined }) }))
 
 /**
  * Returns a test for the recovery points of one listing. It is true if a recovery point counts as failed only because
  * stored objects are missing or corrupt. The objects can belong to a recovery point that it depends on.
  */
 export function createDamageTest(points: readonly PointSummary[]): (point: PointSummary) => boolean {
-  if (!points.some(isDamaged)) return () => false
+  if (!points.some(isDamaged) && points.every(hasCompleteChain)) return () => false
   const undamaged = ignoreDamage(points)
   return (point) =>
     describeVerificationFailure(point, points) !== undefined &&

@@ -95,6 +95,10 @@ const isReplicated = ({ sources }: Config, repository: string): boolean =>
     (source) => listReplicaTargets(source).length > 0 && listSourceRepositories(source).includes(repository),
   )
 
+/** A copy whose parents exist in its repository is preferred to one whose parents do not. */
+const isPreferred = (copy: PointSummary, other: PointSummary, byDefault: boolean): boolean =>
+  !copy.missingParent === !other.missingParent ? byDefault : !copy.missingParent
+
 function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { sources }: Config): LocatedPoint[] {
   const points = new Map<string, LocatedPoint>()
   for (const [repository, repositoryPoints] of found)
@@ -109,7 +113,7 @@ function mergeReplicas(found: ReadonlyMap<string, readonly PointSummary[]>, { so
         const isOwn = repository === source.repository
         const holders = [...(before?.repositories ?? []), repository]
         points.set(name, {
-          ...(before && !isOwn ? before : point),
+          ...(before && isPreferred(before, point, !isOwn) ? before : point),
           repositories: isOwn ? [...new Set([repository, ...holders])] : holders,
         })
       }

@@ -32,6 +32,7 @@ import { getTraits } from '../drivers/registry.ts'
 import type { CatalogProvider } from '../repository/catalog/catalog.ts'
 import { findWalStream, readStreamHealth, type StreamHealth } from '../temporal/wal-streams.ts'
 import type { WalStream } from '../contract/wal-stream.ts'
+import { canStartReplay } from '../core/points/missing-parents.ts'
 import type { Manifest } from '../core/records/schemas.ts'
 
 /** Opens the operations of a source's driver that only read from a repository. See `Services.repositoryDriver`. */
@@ -80,7 +81,7 @@ export const createStoredPointLister =
       const catalog = await services.catalog(repository)
       const request = catalog.scan(source)
       const { points } = await (repositories.length > 1 ? withRepositoryTimeout(request, repository) : request)
-      return points.map(({ id, label }) => ({ id, label, catalog }))
+      return points.filter(canStartReplay).map(({ id, label }) => ({ id, label, catalog }))
     }
     const listings = await Promise.allSettled(repositories.map(list))
     if (listings.every((listing) => listing.status === 'rejected'))

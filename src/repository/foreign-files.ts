@@ -1,5 +1,9 @@
 /** Finds foreign files: objects in Holdfast's part of a store whose names are not Holdfast's, such as `.DS_Store`. */
+import { ignoreErrorCodes } from '../core/errors.ts'
 import { isCatalogKey } from './catalog/layout.ts'
+import type { RepositoryConfig } from './config.ts'
+import { openUnguardedStore } from './stores/open.ts'
+import { PROBE_ROOT } from './stores/probe.ts'
 import type { StoreReader } from './stores/store.ts'
 import { isWalKey } from './wal/layout.ts'
 
@@ -20,4 +24,16 @@ export async function findForeignFiles(store: StoreReader, limit: number): Promi
     if (found.keys.length < limit) found.keys.push(key)
   }
   return found
+}
+
+/** Returns true if the location of a repository has one of Holdfast's objects, apart from its ID and from test objects. */
+export async function hasRepositoryObjects(config: RepositoryConfig): Promise<boolean> {
+  const store = await openUnguardedStore(config).catch(ignoreErrorCodes('NOT_FOUND'))
+  try {
+    for await (const { key } of store?.list(REPOSITORY_ROOT) ?? [])
+      if (!isForeignKey(key) && !key.startsWith(PROBE_ROOT)) return true
+    return false
+  } finally {
+    store?.close()
+  }
 }

@@ -10,6 +10,7 @@ import {
   ignoreErrorCodes,
 } from '../core/errors.ts'
 import { findOtherHistory } from '../core/points/event-history.ts'
+import { canStartReplay } from '../core/points/missing-parents.ts'
 import { indexPoints } from '../core/points/point-index.ts'
 import type { Manifest, PointSummary } from '../core/records/schemas.ts'
 import { listPointWarnings, newestFirst } from '../core/points/selection-rules.ts'
@@ -80,7 +81,9 @@ async function selectInRepository(
   among: readonly string[] | undefined,
 ) {
   const { source } = lister
-  const candidates = points.filter(({ id }) => id === (onlyId ?? id) && (among?.includes(id) ?? true))
+  const candidates = points
+    .filter(canStartReplay)
+    .filter(({ id }) => id === (onlyId ?? id) && (among?.includes(id) ?? true))
   if (candidates.length === 0) checkNewerPoints(problems, undefined)
   if (candidates.length === 0 && among)
     throw errors.targetOutOfRange(`${repository} has no base backup of ${source} from before that moment`)

@@ -28,6 +28,7 @@ import { parsePointKey, sourcePrefix } from '../repository/catalog/layout.ts'
 import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 import { type CatalogProblem, needsUpgrade } from '../repository/catalog/signed-records.ts'
 import { proposeTablePoint } from '../repository/catalog/table-history.ts'
+import { hasHiddenVersion } from '../repository/stores/versions.ts'
 import { chooseBaseBackup } from './choose-base-backup.ts'
 import {
   type RepositoryListing,
@@ -249,7 +250,15 @@ async function checkLaterRecords(
     ...(await catalog.omitDeleted(source, hidden.filter(isLater))),
   ])
   if (keys.size === 0) return []
-  return [describeMissingRecords(repository, id, [...keys], (await lister.store(repository)).versions !== undefined)]
+  const objectKeys = [...keys].map((key) => prefix + key)
+  return [
+    describeMissingRecords(
+      repository,
+      id,
+      [...keys],
+      await hasHiddenVersion(await lister.store(repository), objectKeys),
+    ),
+  ]
 }
 
 /** Excludes recovery points in an archive storage class, unless that would exclude all of them. */

@@ -5,6 +5,7 @@
 import { dirname } from 'node:path'
 import { type HoldfastError, amendError } from '../core/errors.ts'
 import type { RecoveryWindows } from '../core/wal/pitr-plan.ts'
+import { hasCompleteChain } from '../core/points/missing-parents.ts'
 import { indexPoints } from '../core/points/point-index.ts'
 import type { PointSummary } from '../core/records/schemas.ts'
 import { isFallbackPoint } from '../core/retention/replication-policy.ts'
@@ -171,8 +172,12 @@ export async function findFaultyOriginals(lister: PointLister, copies: readonly 
   const originals = (await lister.listAll())[names.indexOf(own)] ?? []
   const faults = new Map(originals.filter(createDamageTest(originals)).map(({ id }) => [id, 'damaged']))
 
+  // Retention deletes no parent, so a missing one is lost even if that loss was accepted.
+  for (const id of originals.flatMap(({ parents, missingParent }) => (missingParent ? parents : [])))
+    if (!indexPoints(originals).has(id)) faults.set(id, 'missing')
+
   // A pgBackRest backup and a fallback backup are not copies.
-  const newest = findNewestPoint(originals)
+  const newest = findNewestPoint(originals.filter(hasCompleteChain))
   const isAbsent = (copy: PointSummary) =>
     newest && newestFirst(copy, newest) < 0 && !indexPoints(originals).has(copy.id)
   const keys = copies.flatMap((copy) =>

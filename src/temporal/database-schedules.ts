@@ -2,6 +2,7 @@
 import type { Client } from '@temporalio/client'
 import type { Config } from '../config/schema.ts'
 import { isDropped } from '../config/discovery/server-sources.ts'
+import { isRebuilt } from '../repository/catalog/database-inventory.ts'
 import { readOwnership } from './notices.ts'
 import { createSchedule, ignoreMissingSchedule, planSchedules, SCHEDULE_PREFIX, SERVER_MEMO_KEY } from './schedules.ts'
 
@@ -23,7 +24,7 @@ export async function syncDatabaseSchedules(client: Client, config: Config): Pro
   for (const { scheduleId, memo } of listed) {
     const source = scheduleId.split('/')[1] ?? ''
     const inventory = config.serverSources?.get(String(memo?.[SERVER_MEMO_KEY]))?.inventory
-    const isRetired = inventory !== undefined && !Object.hasOwn(config.sources, source)
+    const isRetired = inventory !== undefined && !isRebuilt(inventory) && !Object.hasOwn(config.sources, source)
     if (!desired.delete(scheduleId) && (isRetired || isDropped(config, source)))
       await client.schedule.getHandle(scheduleId).delete().catch(ignoreMissingSchedule)
   }

@@ -186,6 +186,7 @@ const pointSummary = z.object({
     .describe('by repository, what its deletion and the next prune free; 0 if it cannot be deleted'),
   fileCount: z.number(),
   parents: names.describe('the IDs of the recovery points that it builds on, oldest first'),
+  missingParent: text.optional().describe('a backup that it builds on and that is missing; it cannot be restored'),
   indexKeyId: text.optional().describe('the key that signed it, if it has a chunk index for deltas'),
   omitted: z.number().optional().describe('the number of items that the backup left out'),
   held: z.boolean(),

@@ -6,6 +6,7 @@ import type { OptionValues } from 'commander'
 import {
   AUDIT_SCOPE,
   formatUndeleteCommand,
+  LIFECYCLE_HINT,
   listMissingKeys,
   type MissingRecords,
 } from '../../contract/expected-records.ts'
@@ -64,6 +65,7 @@ function describeLoss([repository, missing]: [string, MissingRecords[]]): string
   const keys = listMissingObjectKeys(missing)
   return [
     ...keys.map((key) => `PROBLEM ${repository}: ${key} is missing or invalid, and has no signed deletion`),
+    ...(missing[0]?.isOldestFirst ? [`${LIFECYCLE_HINT}.`] : []),
     missing[0]?.canUndelete
       ? `To recover them from older versions in the bucket: ${formatUndeleteCommand(repository)}`
       : 'To recover them, copy the files back from a snapshot of the storage.',

@@ -5,6 +5,7 @@ import { loadConfig } from '../../config/load.ts'
 import { getConfigEntry } from '../../config/lookup.ts'
 import { saveRepositoryId } from '../../config/edit-repository.ts'
 import { repositoryId } from '../../repository/config.ts'
+import { hasRepositoryObjects } from '../../repository/foreign-files.ts'
 import { formatRepositoryLocation, URL_FORMATS } from '../../repository/stores/registry.ts'
 import { resolveArgumentSecret } from '../../util/settings/secrets.ts'
 import { formatColumns, formatBytes, printable } from '../../core/format.ts'
@@ -61,7 +62,7 @@ export function addInitCommands(program: CliCommand): void {
   repository
     .command('init <name>')
     .description('create a new repository, and write its ID into the configuration')
-    .option('--id <uuid>', 'ID that a read-only configuration already contains (default: random)', parseRepositoryId)
+    .option('--id <uuid>', 'ID that the configuration already contains (default: random)', parseRepositoryId)
     .handle(runRepositoryInit)
   repository
     .command('attach <name>')
@@ -255,7 +256,13 @@ async function runRepositoryInit(
   if (existing === undefined && config.id !== undefined && options.id !== config.id)
     throw refuse(
       `the configuration expects an existing repository with the ID ${config.id}, which is not at this location`,
-      `mount its disk. To create a new repository instead, remove repositories.${name}.id and repeat the command; to keep the ID, add --id ${config.id}`,
+      `mount its disk, or correct repositories.${name}. If the ID is lost for good, store it again: holdfast repository init ${name} --id ${config.id}`,
+    )
+  // With a new ID, the records that the repository has lost would no longer be expected.
+  if (existing === undefined && options.id === undefined && (await hasRepositoryObjects(config)))
+    throw refuse(
+      'its location has the objects of a repository that has lost its ID',
+      `find that ID in an earlier holdfast.yaml or in the recovery kit, and run: holdfast repository init ${name} --id <id>. Any other UUID works too, but then no lost record is reported`,
     )
   const id = existing ?? (await initRepository(config, options.id))
   const summary = existing ? `The repository ${name} is already initialized` : `Created the repository ${name}`

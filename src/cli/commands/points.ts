@@ -279,7 +279,8 @@ function describeKind({ kind, fork, dataTime }: PointSummary): string {
 }
 
 function formatPointTable(points: PointWithCost[]): string[] {
-  const verification = ({ verification: last, verified, applied }: PointSummary) => {
+  const verification = ({ verification: last, verified, applied, missingParent }: PointSummary) => {
+    if (missingParent) return 'BASE MISSING'
     if (applied?.isVerified && !verified) return 'applied to standby'
     return last ? `${last.depth} ${last.ok ? 'passed' : 'FAILED'}` : 'unverified'
   }

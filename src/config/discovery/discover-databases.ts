@@ -21,7 +21,7 @@ import { type DatabaseListing, isResting, listDatabases } from '../../postgres/s
 import { formatAddress, isSameServer } from '../../postgres/privileges/login-rights.ts'
 import { listUsedSettings } from '../../postgres/backup/table-selection.ts'
 import type { Catalog } from '../../repository/catalog/catalog.ts'
-import type { InventoryEntry } from '../../repository/catalog/database-inventory.ts'
+import { type InventoryEntry, isRebuilt } from '../../repository/catalog/database-inventory.ts'
 import { loadInventories } from './load-inventories.ts'
 
 const LIST_TIMEOUT_MS = 20_000
@@ -60,7 +60,8 @@ export async function discoverDatabases(
     if (server.settings.awaitingRecovery) continue
     try {
       const entries = await planInventory(config, services, name, server)
-      const isChanged = !isDeepStrictEqual(entries, server.inventory?.databases)
+      const { inventory } = server
+      const isChanged = !inventory || isRebuilt(inventory) || !isDeepStrictEqual(entries, inventory.databases)
       if (isChanged || isReadDue) config = await saveInventory(config, services, name, isChanged ? entries : undefined)
     } catch (error) {
       if (hasErrorCode(error, 'BUSY')) config = await loadInventories(config)
@@ -136,7 +137,7 @@ async function planInventory(
   if (problem !== undefined) throw errors.storeUnreachable(problem, { object: name })
   const known = inventory?.databases ?? []
   const connection = await services.liveConnection(name)
-  if (inventory && isResting(connection)) return known
+  if (inventory && !isRebuilt(inventory) && isResting(connection)) return known
   const fallbacks = known.flatMap(({ database, droppedAt }) => (droppedAt ? [] : database))
   const askedAt = new Date().toISOString()
   const listing = await listDatabases(connection, { fallbacks, signal: AbortSignal.timeout(LIST_TIMEOUT_MS) })

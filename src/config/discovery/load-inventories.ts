@@ -9,7 +9,12 @@ import { getConfigEntry } from '../lookup.ts'
 import type { Config, ServerSource } from '../schema.ts'
 import { expandServerSources, listInventoryRepositories } from './server-sources.ts'
 import { messageOf } from '../../core/errors.ts'
-import { type DatabaseInventory, findInventory } from '../../repository/catalog/database-inventory.ts'
+import {
+  type DatabaseInventory,
+  findInventory,
+  isRebuilt,
+  rebuildInventory,
+} from '../../repository/catalog/database-inventory.ts'
 import { createVerifier } from '../../repository/catalog/signing.ts'
 import { openStore } from '../../repository/stores/open.ts'
 import { getCapabilities } from '../../repository/stores/registry.ts'
@@ -30,7 +35,9 @@ export function createInventoryTimer(): (config: Config) => boolean {
   return ({ serverSources = new Map(), repositories }) => {
     const canWait = ({ settings, inventory }: ServerSource) =>
       getCapabilities(repositories[settings.repository]).isObjectStorage &&
-      inventory?.databases.every(({ droppedAt, dropAccepted }) => !droppedAt || dropAccepted)
+      inventory !== undefined &&
+      !isRebuilt(inventory) &&
+      inventory.databases.every(({ droppedAt, dropAccepted }) => !droppedAt || dropAccepted)
     if (Math.abs(Date.now() - readAt) < METERED_INTERVAL_MS && [...serverSources.values()].every(canWait)) return false
     readAt = Date.now()
     return true
@@ -51,8 +58,10 @@ export async function loadInventories(
 ): Promise<Config> {
   if (!config.serverSources) return config
   const load = async ([name, { settings }]: [string, ServerSource]): Promise<[string, ServerSource]> => {
-    const { found, problem } = await readNewest(viewConfigAsOf(config, asOf), name, listInventoryRepositories(settings))
-    const inventory = selectNewest([found, known.serverSources?.get(name)?.inventory])
+    const previous = known.serverSources?.get(name)?.inventory
+    const repositories = listInventoryRepositories(settings)
+    const { found, problem } = await readNewest(viewConfigAsOf(config, asOf), name, repositories, !previous)
+    const inventory = selectNewest([found, previous])
     return [name, { settings, inventory, problem: inventory ? undefined : problem }]
   }
   const serverSources = new Map(await Promise.all(Array.from(config.serverSources, load)))
@@ -67,25 +76,38 @@ const selectNewest = (inventories: (DatabaseInventory | undefined)[]): DatabaseI
 /**
  * Reads the first repository, which receives each version first. The others count only if it is unreadable or has no
  * inventory.
+ *
+ * @param canRebuild - If true, a repository without an inventory provides one that is derived from its backups.
  */
-async function readNewest(config: Config, server: string, [own, ...replicas]: [string, ...string[]]) {
+async function readNewest(
+  config: Config,
+  server: string,
+  [own, ...replicas]: [string, ...string[]],
+  canRebuild: boolean,
+) {
   const read = (repository: string): Promise<{ found?: DatabaseInventory; problem?: string }> =>
-    until(async () => ({ found: await readInventory(config, server, repository) }), {
+    until(async () => ({ found: await readInventory(config, server, repository, canRebuild) }), {
       timeoutMs: READ_TIMEOUT_MS,
       label: `the repository ${repository}`,
     }).catch((error: unknown) => ({ problem: messageOf(error) }))
   const { found, problem } = await read(own)
-  return { found: found ?? selectNewest((await Promise.all(replicas.map(read))).map((copy) => copy.found)), problem }
+  if (found && !isRebuilt(found)) return { found, problem }
+  const copies = await Promise.all(replicas.map(read))
+  return { found: selectNewest([found, ...copies.map((copy) => copy.found)]), problem }
 }
 
 async function readInventory(
   config: Config,
   server: string,
   repository: string,
+  canRebuild: boolean,
 ): Promise<DatabaseInventory | undefined> {
   const store = await openStore(repository, getConfigEntry('repository', config.repositories, repository))
   try {
-    const found = await findInventory({ store, verifier: createVerifier(config.signing.publicKeys) }, server)
+    // An inventory changes rarely, so a rule that deletes old objects takes it long before the backups.
+    const context = { store, verifier: createVerifier(config.signing.publicKeys) }
+    const found =
+      (await findInventory(context, server)) ?? (canRebuild ? await rebuildInventory(context, server) : undefined)
     // An unmounted disk looks like a repository without an inventory.
     if (!found) await store.checkId?.()
     return found

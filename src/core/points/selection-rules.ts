@@ -7,6 +7,7 @@ import { formatTimeSpan } from '../format.ts'
 import { findReplacedPoints, warnIfLacksRepair } from './repairs.ts'
 import { dedupeWarnings, toWarnings, type Warning } from '../warnings.ts'
 import { isRegularBackup } from './ids.ts'
+import { hasCompleteChain } from './missing-parents.ts'
 
 /** Comparator that sorts recovery points from newest to oldest. For equal times, the greater ID comes first. */
 export function newestFirst(
@@ -64,8 +65,8 @@ export interface PointSelection {
 }
 
 /**
- * Selects the default recovery point for a restore: the newest that has not failed verification, or the newest if all
- * have failed. The warnings name the skipped recovery points. Recovery points dated after `now` (epoch milliseconds)
+ * Selects the default recovery point for a restore: the newest that has not failed verification, or if all have failed,
+ * the newest whose parents exist. The warnings name the skipped recovery points. Recovery points dated after `now` (epoch milliseconds)
  * rank last, because their real age is unknown. Never selects a safety backup, or a recovery point on an abandoned
  * timeline.
  *
@@ -81,7 +82,8 @@ export function selectDefaultPoint(
   )
   const isFuture = (point: PointSummary) => isFutureDated(point, now)
   const sorted = regular.toSorted((a, b) => Number(isFuture(a)) - Number(isFuture(b)) || newestFirst(a, b))
-  const at = sorted.findIndex((point) => describeVerificationFailure(point, points) === undefined)
+  const intact = sorted.findIndex((point) => describeVerificationFailure(point, points) === undefined)
+  const at = intact >= 0 ? intact : sorted.findIndex(hasCompleteChain)
   const chosen = sorted[Math.max(at, 0)]
   if (!chosen) return undefined
   const skipped = sorted
@@ -214,12 +216,25 @@ function refuseOnlyAbandoned(points: readonly PointSummary[]): void {
   })
 }
 
+/** Throws NOT_FOUND if each backup that a restore could take by default needs a missing one. */
+function refuseOnlyIncomplete(points: readonly PointSummary[]): void {
+  const candidates = points.filter((point) => isRegularBackup(point) && !isAbandonedPoint(point))
+  const newest = findNewestPoint(candidates)
+  if (!newest || candidates.some(hasCompleteChain)) return
+  const { source, id, missingParent } = newest
+  throw errors.notFound(`${source} has no complete backup to restore: ${id} needs ${missingParent}, which is missing`, {
+    object: missingParent,
+    next: `look for a copy of the missing records: holdfast audit verify. To see all recovery points: holdfast point list ${source}`,
+  })
+}
+
 /**
- * Throws NOT_FOUND if a source has only safety backups and backups on abandoned timelines, which are restored only if
- * the user names them.
+ * Throws NOT_FOUND if a source has only safety backups, backups on abandoned timelines and backups with a missing
+ * parent, which are restored only if the user names them.
  */
 export function requireDefaultPoint(points: readonly PointSummary[]): void {
   refuseOnlyAbandoned(points)
+  refuseOnlyIncomplete(points)
   const newest = findNewestPoint(points)
   if (!newest || isRegularBackup(newest)) return
   throw errors.notFound(`${newest.source} has only safety backups, which hold data that a restore replaced`, {
@@ -252,7 +267,8 @@ export function choosePoint(points: PointSummary[], source: string, requested: s
   const sorted = points.toSorted(newestFirst)
   if (isPointAlias(requested)) refuseOnlyAbandoned(points)
   const current = sorted.filter((point) => !isAbandonedPoint(point))
-  const id = requested === 'random' ? current[Math.floor(Math.random() * current.length)]?.id : requested
+  const pool = current.some(hasCompleteChain) ? current.filter(hasCompleteChain) : current
+  const id = requested === 'random' ? pool[Math.floor(Math.random() * pool.length)]?.id : requested
   const chosen = requested === 'latest' ? findNewestPoint(points) : sorted.find((point) => point.id === id)
   if (chosen) return { id: chosen.id, warnings: listPointWarnings(chosen, points) }
   throw errors.notFound(

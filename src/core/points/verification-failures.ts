@@ -7,13 +7,14 @@ import { isRestoreDepth, VERIFICATION_DEPTHS, type VerificationDepth } from './v
 import type { VerificationRecord } from '../records/verification-record.ts'
 
 /**
- * Returns a message if the recovery point failed verification, or if it is unverified and a dependency failed.
- * Otherwise returns undefined.
+ * Returns a message if the recovery point failed verification, if a dependency is missing, or if it is unverified and
+ * a dependency failed. Otherwise returns undefined.
  */
 export function describeVerificationFailure(
-  { verification, verified, parents }: PointSummary,
+  { verification, verified, parents, missingParent }: PointSummary,
   points: readonly PointSummary[],
 ): string | undefined {
+  if (missingParent) return `it needs ${missingParent}, which is missing from its repository`
   if (verification?.ok === false) return `its verification (${verification.depth}) FAILED`
   if (verified) return undefined
   const failed = findFailed(parents, points)

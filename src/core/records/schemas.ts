@@ -343,6 +343,8 @@ export const manifestSchema = defineRecord('manifest', {
   deltaNumber: z.number().int().positive().optional(),
   /** The number of the takeover of the control plane that took the backup. Absent before the first takeover. */
   takeover: z.number().int().positive().optional(),
+  /** The server source that has discovered the database of this backup. A lost inventory is rebuilt from it. */
+  discovered: z.object({ server: z.string(), database: z.string() }).optional(),
   /** The worker that took the backup, and the parts of its configuration that differed from the applied one. */
   unappliedConfig: z.object({ worker: z.string(), parts: z.array(z.string()) }).optional(),
   // Any ID is accepted, because a later version may add IDs.
@@ -508,6 +510,11 @@ export interface PointSummary
   sightings?: TimelineSighting[]
   /** Set by `markForks`. Not cached with the rest of the summary, because it depends on other recovery points. */
   fork?: ForkMark
+  /**
+   * The ID of a backup that this one builds on, and that its repository lacks. Set by `markMissingParents`. Not cached
+   * with the rest of the summary.
+   */
+  missingParent?: string
   needs?: RestoreNeeds
   /** The pgBackRest label, if any. */
   label?: string

@@ -1,5 +1,6 @@
 /** Decides which recovery points to replicate, and since when a replica lags behind. */
 import { isRegularBackup, FALLBACK_TAG, type PointKind } from '../points/ids.ts'
+import { hasCompleteChain } from '../points/missing-parents.ts'
 import { indexPoints } from '../points/point-index.ts'
 import { newestFirst, findNewestPoint } from '../points/selection-rules.ts'
 import { describeVerificationFailure, isDamaged } from '../points/verification-failures.ts'
@@ -76,9 +77,10 @@ export function selectPointsToReplicate(
   const missing = selectRetainedMissing([...new Set(newest)], replica, options.rules, now)
   const damagedIds = new Set(replica.filter(isDamaged).map(({ id }) => id))
   const damaged = usable.filter(({ id }) => damagedIds.has(id))
+  const incomplete = newest.filter(({ id }) => indexPoints(replica).get(id)?.missingParent)
   const points = [
     ...damaged.map(({ id }) => ({ id, isRepair: true as const })),
-    ...withParents(missing, primary, replica).map((id) => ({ id })),
+    ...withParents([...missing, ...incomplete], primary, replica).map((id) => ({ id })),
   ]
   const retained = new Set(
     selectRetainedMissing(limitToNewest(candidates, usable, options.newest), replica, options.rules, now),
@@ -124,7 +126,9 @@ export function findReplicaLagStart(
   replica: readonly PointSummary[],
   kinds: ReplicationRules['kinds'],
 ): string | undefined {
-  const newestReplica = findNewestPoint(replica.map((point) => ({ ...point, fork: undefined })))
+  const newestReplica = findNewestPoint(
+    replica.filter(hasCompleteChain).map((point) => ({ ...point, fork: undefined })),
+  )
   if (!newestReplica) return undefined
   const newer = primary.filter(({ createdAt }) => Date.parse(createdAt) > Date.parse(newestReplica.createdAt))
   const pending = newer.filter(
@@ -191,10 +195,11 @@ function withParents(
 ): string[] {
   const ordered = new Set<string>()
   const add = (id: string) => {
-    if (ordered.has(id) || hasPoint(replica, id)) return
+    const copy = indexPoints(replica).get(id)
+    if (ordered.has(id) || (copy && hasCompleteChain(copy))) return
     for (const parent of indexPoints(primary).get(id)?.parents ?? []) add(parent)
     ordered.add(id)
   }
   for (const { id } of points) add(id)
-  return [...ordered]
+  return [...ordered].filter((id) => !hasPoint(replica, id))
 }

@@ -4,6 +4,7 @@
  */
 import { parseDurationSeconds } from '../format.ts'
 import { isRegularBackup, IMPORTED_TAG, type PointKind } from '../points/ids.ts'
+import { hasCompleteChain } from '../points/missing-parents.ts'
 import { indexPoints, listDependents } from '../points/point-index.ts'
 import { isFutureDated, newestFirst } from '../points/selection-rules.ts'
 import { describeVerificationFailure, getDepthRank } from '../points/verification-failures.ts'
@@ -109,7 +110,7 @@ type KeepReasons = Map<PointSummary, string[]>
  * A count rule such as `daily: 7` is applied twice: to all recovery points, and to the verified ones only. Backups of
  * the current day (UTC) and imports never displace another recovery point of an earlier day, and backups on request
  * never displace scheduled ones, because taking a backup needs fewer rights than deleting one. Recovery points on an
- * abandoned timeline displace no others, and expire no sooner for it.
+ * abandoned timeline or with a missing parent displace no others, and expire no sooner for it.
  */
 export function planRetention(
   points: readonly PointSummary[],
@@ -157,7 +158,11 @@ function collectKeepReasons(
   // Future-dated recovery points must not count as the newest. Otherwise every new backup would be pruned immediately.
   for (const point of all) if (isFutureDated(point, now.getTime())) keep(point, 'dated in the future')
   const points = all.filter((point) => !kept.has(point))
-  for (const [history, inHistory] of listHistories(points, now))
+  const histories = listHistories(points, now)
+  if (!points.every(hasCompleteChain))
+    for (const [history, complete] of listHistories(points.filter(hasCompleteChain), now))
+      histories.push([` with a complete chain${history}`, complete])
+  for (const [history, inHistory] of histories)
     for (const [subset, counted] of listCountedSubsets(inHistory, now)) {
       const suffix = subset + history
       const reasons = [...selectByRules(counted, rules, now)].filter(([point]) => point && !(suffix && kept.has(point)))

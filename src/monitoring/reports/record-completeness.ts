@@ -6,7 +6,6 @@ import { hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { AuditRecord } from '../../core/records/audit-record.ts'
 import type { RepositoryOpener } from '../../repository/catalog/audit-replication.ts'
 import { isHomeOfChain } from '../../repository/catalog/audit-log.ts'
-import { getCapabilities } from '../../repository/stores/registry.ts'
 import { createRecordWitness } from '../../temporal/record-witness.ts'
 import { createMissingRecordFinder } from '../status/missing-records.ts'
 import { probeListener } from '../../util/concurrency/wait.ts'
@@ -45,7 +44,6 @@ export async function verifyRecords(services: RepositoryOpener, config: Config):
   for (const repository of Object.keys(config.repositories).filter((name) => !(name in result.unreachable)))
     try {
       const { id } = config.repositories[repository] ?? {}
-      const canUndelete = getCapabilities(config.repositories[repository]).hasVersions
       const catalog = await services.catalog(repository)
       await catalog.scan()
       const known = result.temporal
@@ -56,11 +54,12 @@ export async function verifyRecords(services: RepositoryOpener, config: Config):
             return []
           })
       const candidates = [...known, ...named.filter((point) => point.repository === repository)]
+      const lost: MissingRecords[] = []
       for (const [scope, group] of Map.groupBy(candidates, ({ scope }) => scope)) {
         const absent = new Set(group.flatMap(({ keys }) => keys)).difference(new Set(catalog.recallRecordKeys(scope)))
         const keys = await catalog.omitDeleted(scope, [...absent].sort())
         if (keys.length === 0) continue
-        result.missingRecords.push({ repository, scope, keys, canUndelete })
+        lost.push({ repository, scope, keys })
 
         // Temporal may have lost its state since the backup.
         const expected = known.find((missing) => missing.scope === scope)?.keys ?? []
@@ -68,6 +67,7 @@ export async function verifyRecords(services: RepositoryOpener, config: Config):
         if (id && !result.temporal)
           await createRecordWitness(await connection.connected(), id).change(scope, Object.fromEntries(change))
       }
+      result.missingRecords.push(...(await catalog.diagnoseLoss(lost)))
     } catch (error) {
       result.unreachable[repository] = messageOf(error)
     }

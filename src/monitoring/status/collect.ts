@@ -21,8 +21,15 @@ import { createDrillInspector } from './drills.ts'
 import { findLastCheckOrRunEnd } from './failed-runs.ts'
 import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
+import { findIncompleteChains } from './incomplete-chains.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
-import { listRecoveryPoints, omitSecondBackups, readRestoreSeconds } from '../../history/list-points.ts'
+import {
+  listRecoveryPoints,
+  type LocatedPoint,
+  type PointListing,
+  omitSecondBackups,
+  readRestoreSeconds,
+} from '../../history/list-points.ts'
 import {
   combineInspections,
   createWalInspector,
@@ -122,7 +129,6 @@ export function createOverviewCollector(
           verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
         inputs.set(source, { source, points, wal, problem: wal ? undefined : problem, pointSeconds: restoreSeconds })
         const repositories = listSourceRepositories(settings)
-        const isOnlyInReplica = !unreachable.has(repository) && points[0]?.repositories?.includes(repository) === false
         const input = { driver, freshness, objectives, settings, points, runs }
         return {
           ...buildSourceFacts(source, { ...input, next: next.get(source), wal, restoreSeconds, now }),
@@ -135,8 +141,7 @@ export function createOverviewCollector(
           repositories,
           dropped: describeDrop(config, source),
           ...(isUnscheduled(config, source) && { isUnscheduled: true }),
-          replicas: listing.replicas[source]?.filter(({ repository }) => !unreachable.has(repository)),
-          notInPrimary: isOnlyInReplica ? repository : undefined,
+          ...describeCopies(listing, source, { repositories, newest: points[0], unreachable }),
           ...(repositories.every((name) => unreachable.has(name)) ? { isUnknown: true } : { windowProblem: problem }),
         }
       },
@@ -186,6 +191,24 @@ async function inspectArchives(
 }
 
 const omitIfEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)
+
+/** Compares the repositories of a source. `repositories` begins with its own. */
+function describeCopies(
+  listing: PointListing,
+  source: string,
+  {
+    repositories,
+    newest,
+    unreachable,
+  }: { repositories: string[]; newest?: LocatedPoint; unreachable: Map<string, string> },
+): Pick<SourceFacts, 'replicas' | 'incompleteChains' | 'notInPrimary'> {
+  const [own = ''] = repositories
+  return {
+    replicas: listing.replicas[source]?.filter(({ repository }) => !unreachable.has(repository)),
+    incompleteChains: omitIfEmpty(findIncompleteChains(listing.byRepository, source, repositories)),
+    notInPrimary: !unreachable.has(own) && newest?.repositories?.includes(own) === false ? own : undefined,
+  }
+}
 
 /** Returns the error of each repository whose ID cannot be read or does not match the configuration. */
 async function checkRepositoryIds({ config, services, client }: CollectorOptions) {

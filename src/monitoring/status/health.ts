@@ -4,7 +4,7 @@
  *
  * To add a reason, add its code to {@link REASONS} and yield it from one of the functions that `findReasons` calls.
  */
-import { formatUndeleteCommand } from '../../contract/expected-records.ts'
+import { formatUndeleteCommand, LIFECYCLE_HINT } from '../../contract/expected-records.ts'
 import { CONTROL_QUEUE } from '../../contract/queues-and-roles.ts'
 import { formatDuration, formatTimeSpan, formatTruncatedList, parseDurationSeconds, plural } from '../../core/format.ts'
 import { describeViolation } from '../../core/points/page-report.ts'
@@ -20,6 +20,7 @@ import { describeObservedSites, hasObservedProblem, isGroupReady } from './failo
 import { findRepairCommand, type Observations, type Remedy, type SourceFacts } from './overview.ts'
 import { failedRuns, findNextAttempt, getRunSeriesKey, isManualRun, listUnprotectedSources } from './failed-runs.ts'
 import { describeMissedObjective, missesRpo } from './recovery-objectives.ts'
+import { chainReasons } from './incomplete-chains.ts'
 import { walReasons } from './wal-reasons.ts'
 import { serverReasons } from './server-reasons.ts'
 import { warmStandbyReasons } from './warm-standbys.ts'
@@ -160,7 +161,7 @@ function* findReasons(observed: Observations, now: number): Generator<ScopedReas
       code: 'recordsMissing',
       subject: name,
       text: `The repository ${name} has lost ${plural(keys.length, 'record')} without a signed deletion`,
-      detail: formatTruncatedList(keys, ', '),
+      detail: `${missing[0]?.isOldestFirst ? `${LIFECYCLE_HINT}. Missing: ` : ''}${formatTruncatedList(keys, ', ')}`,
       command: missing[0]?.canUndelete ? formatUndeleteCommand(name) : 'holdfast audit verify',
       affects: missing.map(({ scope }) => scope),
     }
@@ -263,6 +264,9 @@ function* backupReasons(facts: SourceFacts, now: number): Generator<SourceReason
       recoveryPoint: id,
     }
   if (points === 0) return yield { ...backUpAndVerify, code: 'neverBackedUp', text: 'No backup was ever taken' }
+  yield* chainReasons(facts)
+  // Without a complete backup, there is nothing to verify and no age to report.
+  if (facts.incompleteChains && facts.newest === undefined) return
   if (!verified) {
     const text = failed.length > 0 ? 'No recovery point counts as verified' : 'No recovery point was ever verified'
     yield { ...verify, code: 'neverVerified', text }

@@ -18,6 +18,8 @@ const MINUTE_MS = 60_000
 const MINUTES_PER_CHAIN = 5
 /** The time between two checks of the recovery sets in a bucket. */
 const MINUTES_FOR_SETS = 20
+/** The time between two diagnoses of the same loss. */
+const MINUTES_FOR_DIAGNOSIS = 20
 
 /**
  * Returns a function that finds the missing records of a repository. It starts from the catalog's latest listing, and
@@ -28,6 +30,7 @@ const MINUTES_FOR_SETS = 20
  */
 export function createMissingRecordFinder({ catalog: open }: CatalogProvider, config: Config) {
   const cached = createKeyedCache<string[]>()
+  const diagnoses = createKeyedCache<MissingRecords[]>()
   return async (connect: () => Promise<Client>, repository: string): Promise<MissingRecords[]> => {
     const { id } = config.repositories[repository] ?? {}
     const isMetered = getCapabilities(config.repositories[repository]).isObjectStorage
@@ -61,8 +64,10 @@ export function createMissingRecordFinder({ catalog: open }: CatalogProvider, co
           : []
       return { repository, scope, keys }
     })
-    const canUndelete = getCapabilities(config.repositories[repository]).hasVersions
-    return found.filter(({ keys }) => keys.length > 0).map((missing) => ({ ...missing, canUndelete }))
+    const missing = found.filter(({ keys }) => keys.length > 0)
+    if (missing.length === 0) return []
+    const state = `${JSON.stringify(missing)} ${Math.floor(Date.now() / MINUTE_MS / MINUTES_FOR_DIAGNOSIS)}`
+    return diagnoses(repository, state, () => catalog.diagnoseLoss(missing))
   }
 }
 

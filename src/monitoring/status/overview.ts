@@ -12,6 +12,7 @@ import {
   isFutureDated,
   findNewestVerifiedOrApplied,
 } from '../../core/points/selection-rules.ts'
+import { hasCompleteChain } from '../../core/points/missing-parents.ts'
 import { chooseForRestore } from '../../core/retention/shrink.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import type { RepositoryUsage } from '../../core/retention/quota.ts'
@@ -42,6 +43,7 @@ import type { SiteLoss } from './site-loss.ts'
 import type { UnlistedDatabases } from './unlisted-databases.ts'
 import type { WarmStandbyStatus } from '../../contract/warm-standby.ts'
 import type { MissingPrograms } from './missing-programs.ts'
+import type { IncompleteChain } from './incomplete-chains.ts'
 import type { RepositoryDamage } from './repository-damage.ts'
 import { getDataTime } from '../../core/records/schemas.ts'
 
@@ -83,6 +85,8 @@ export interface SourceFacts extends SourceStatus {
    * is reachable but lacks that recovery point.
    */
   notInPrimary?: string
+  /** The repositories whose newest recovery point needs a missing backup. Absent if there are none. */
+  incompleteChains?: IncompleteChain[]
   /** Number of items that the newest backup could not read, if any. */
   unavailable?: number
   /** IDs of recovery points that are dated in the future, if any. */
@@ -219,16 +223,17 @@ function computeMaxVerifiedAge({ freshness, settings, restoreSeconds = 0 }: Sour
 
 export function buildSourceFacts(source: string, input: SourceFactsInput): SourceFacts {
   const { driver, freshness, points, runs, next, wal, now } = input
-  const newest = findNewestPoint(points)
+  const complete = points.filter(hasCompleteChain)
+  const newest = findNewestPoint(complete)
   const verified = findNewestVerifiedOrApplied(points)
-  const oldest = points.findLast(({ verification }) => verification?.ok !== false)
+  const oldest = complete.findLast(({ verification }) => verification?.ok !== false)
   const choice = chooseForRestore(points, now)
   const sourceRuns = runs.filter(({ subject }) => subject === source)
   const lastVerification = sourceRuns.find(({ type, endedAt }) => type === 'verifyRestore' && endedAt !== undefined)
   const futureDated = points.filter((point) => isFutureDated(point, now)).map(({ id }) => id)
   return {
     ...computeSourceStatus(source, points, freshness, now),
-    ...computeObjectiveStatus({ ...input, verified, chosen: points.find(({ id }) => id === choice?.id) }),
+    ...computeObjectiveStatus({ ...input, verified, chosen: complete.find(({ id }) => id === choice?.id) }),
     driver,
     freshness,
     maxVerifiedAgeSeconds: computeMaxVerifiedAge(input),

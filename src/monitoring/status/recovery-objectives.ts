@@ -5,6 +5,7 @@
 import type { ObservedWindows } from '../../contract/recovery-windows.ts'
 import { formatDuration, parseDurationSeconds } from '../../core/format.ts'
 import { canBeBase } from '../../core/points/delta-policy.ts'
+import { hasCompleteChain } from '../../core/points/missing-parents.ts'
 import type { PageViolation } from '../../core/points/page-report.ts'
 import type { RecoveryWindows } from '../../core/wal/pitr-plan.ts'
 import { findNewestPoint, newestFirst, findNewestVerifiedOrApplied } from '../../core/points/selection-rules.ts'
@@ -57,7 +58,7 @@ export function computeSourceStatus(
   now = Date.now(),
 ): SourceStatus {
   const points = all.filter((point) => point.source === source).sort(newestFirst)
-  const newest = findNewestPoint(points)
+  const newest = findNewestPoint(points.filter(hasCompleteChain))
   const failures = findUnclearedFailures(points)
   const failed = failures.map(({ id }) => id)
   const damaged = failures.filter(isDamaged).map(({ id }) => id)

@@ -34,6 +34,7 @@ import { deletePoint, deletePoints, discardUnpublished } from './delete.ts'
 import { findNewestKit, recordKit } from './kit-records.ts'
 import { manifestKey } from './layout.ts'
 import { listCatalog, listEarlierPoints, listRecentPoints, rebuildIndex } from './list.ts'
+import { diagnoseLoss } from './loss-diagnosis.ts'
 import { pointNotFoundError, publishManifest, readManifest } from './manifests.ts'
 import { deleteAttemptLeftovers, removeLeftovers, sweepOrphans } from './orphans.ts'
 import { reserveId } from './pending-backup.ts'
@@ -128,6 +129,7 @@ export function createCatalog(context: CachingContext) {
     recallRecordKeys: bind(recallRecordKeys),
     findMissingRecords: bind(findMissingRecords),
     findMissingSets: bind(findMissingSets),
+    diagnoseLoss: bind(diagnoseLoss),
     requireComplete: bind(requireComplete),
     findMissingAuditRecords: bind(findMissingAuditRecords),
 

@@ -4,10 +4,15 @@
  */
 import { z } from 'zod'
 import { errors } from '../../core/errors.ts'
+import { isRegularBackup } from '../../core/points/ids.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import { defineRecord, isoTime } from '../../core/records/schemas.ts'
+import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { name } from '../../util/settings/values.ts'
-import { putOnce } from '../stores/store.ts'
+import { compareKeys, putOnce } from '../stores/store.ts'
 import { INVENTORIES_ROOT, listKeyNumbers, numberedKey } from './layout.ts'
+import { listCatalog } from './list.ts'
+import { readManifest } from './manifests.ts'
 import { type CatalogContext, type CatalogReadContext, findValidRecord, signRecord } from './signed-records.ts'
 import { canonicalBytes } from './signing.ts'
 
@@ -55,6 +60,45 @@ export async function findInventory(
     if (record?.server === server && record.number === number) return record
   }
   return undefined
+}
+
+/** Returns true for the result of {@link rebuildInventory}, which is not stored and may lack databases. */
+export const isRebuilt = ({ number }: DatabaseInventory): boolean => number === 0
+
+/**
+ * Derives an inventory from the newest manifest of each source, if the repository has no inventory of that server
+ * source. It lacks the databases without a backup, and knows of no drop. Its `number` is 0, so that every stored
+ * version is newer. Lists all recovery points.
+ *
+ * @returns Undefined if no backup names the server source, or if an untrusted inventory exists.
+ */
+export async function rebuildInventory(
+  context: CatalogContext,
+  server: string,
+): Promise<DatabaseInventory | undefined> {
+  if ((await listKeyNumbers(context.store, inventoryPrefix(server))).length > 0) return undefined
+  const points = (await listCatalog(context)).points.filter(isRegularBackup).sort(newestFirst)
+  const newest = [...Map.groupBy(points, ({ source }) => source).values()].flatMap(([point]) => point ?? [])
+  const manifests = await mapConcurrently(
+    newest,
+    async ({ source, id }) => (await readManifest(context, source, id)).manifest,
+  )
+
+  // A database that has changed its source keeps the name of its newest backup.
+  const names = new Map<string, string>()
+  for (const { source, discovered } of manifests.toReversed())
+    if (discovered?.server === server) names.set(discovered.database, source)
+  if (names.size === 0) return undefined
+  const databases = Array.from(names, ([database, source]) => ({ database, source }))
+  databases.sort((a, b) => compareKeys(a.source, b.source))
+  return {
+    format: 'holdfast/v1',
+    type: 'databases',
+    server,
+    number: 0,
+    createdAt: new Date(0).toISOString(),
+    databases,
+  }
 }
 
 /**

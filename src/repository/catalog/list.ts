@@ -7,7 +7,7 @@ import { listShrinkHolds } from '../../core/retention/shrink.ts'
 import { compareKeys, type ObjectInfo } from '../stores/store.ts'
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
 import { type IndexEntry, readGeneration, writeGeneration } from './index-cache.ts'
-import { parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
+import { isManifest, parsePointKey, CATALOG_ROOT, sourcePrefix, type PointObject } from './layout.ts'
 import { type PublishedManifest, readManifest } from './manifests.ts'
 import { holdRecords, keyRotationRecords, verificationRecords } from './annotations.ts'
 import {
@@ -28,6 +28,7 @@ import {
 import { blake3Hex } from './signing.ts'
 import { summarizePoint } from './point-summary.ts'
 import { markForks } from '../../core/points/forked-history.ts'
+import { markMissingParents } from '../../core/points/missing-parents.ts'
 import { KNOWN_FEATURES, KNOWN_DRIVERS } from '../../core/records/record-features.ts'
 import { KNOWN_DIGEST_METHODS, requireKnownDigestMethod } from '../../core/points/digest-methods.ts'
 
@@ -285,14 +286,22 @@ export function toCatalogListing(
     if (!entry) return []
     return [storageClasses ? { ...entry.summary, storageClasses } : entry.summary]
   })
-  // If a source suddenly shrinks, an earlier recovery point is held automatically. That hold depends on other recovery
-  // points, so it is computed here and not stored in the index.
-  const marked = markForks(summaries)
+  const problems = cached.flatMap((point) => point.problems)
+  const unreadable = problems.flatMap(({ key }) => parsePointKey(key) ?? []).filter(isManifest)
+  const listUnreadable = (name: string) => unreadable.flatMap(({ source, id }) => (source === name ? id : []))
+
+  // Missing parents, forks and the automatic hold after a shrink depend on other recovery points, so they are computed
+  // here and not stored in the index.
+  const marked = markForks(
+    [...Map.groupBy(summaries, ({ source }) => source)].flatMap(([source, ofSource]) =>
+      markMissingParents(ofSource, listUnreadable(source)),
+    ),
+  )
   const shrinkHolds = new Set([...Map.groupBy(marked, ({ source }) => source).values()].flatMap(listShrinkHolds))
   const points: PointSummary[] = marked
     .map((point) => (shrinkHolds.has(point) ? { ...point, held: true } : point))
     .sort((a, b) => compareKeys(formatPointName(a), formatPointName(b)))
-  return { points, problems: [...indexProblems, ...cached.flatMap(({ problems }) => problems)] }
+  return { points, problems: [...indexProblems, ...problems] }
 }
 
 const formatPointName = ({ source, id }: { source: string; id: string }): string => `${source}/${id}`

@@ -7,6 +7,7 @@
 import { formatUndeleteCommand } from '../../contract/expected-records.ts'
 import { errors, type HoldfastError, ignoreErrorCodes } from '../../core/errors.ts'
 import { type StoreReader, readObject, type Store, type MultipartUpload } from './store.ts'
+import { hasHiddenVersion } from './versions.ts'
 import { VERSION } from '../../core/version.ts'
 
 /**
@@ -119,7 +120,7 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   const compareIds = async () => {
     const marker = await readRepositoryMarker(store)
     const { id: found, movedTo } = marker ?? {}
-    if (found === undefined || found !== expected.id) throw repositoryMismatchError(store, expected, found)
+    if (found === undefined || found !== expected.id) throw await repositoryMismatchError(store, expected, found)
     if (movedTo) throw repositoryMovedError(expected.name, store.name, movedTo)
     requireWriterVersion(store.name, marker)
   }
@@ -170,17 +171,19 @@ export function guardWrites(store: Store, expected: ExpectedRepository): Store {
   }
 }
 
-function repositoryMismatchError(
-  { name: location, capabilities }: Store,
+async function repositoryMismatchError(
+  store: Store,
   { name, id, canBeUnmounted }: ExpectedRepository,
   found: string | undefined,
-): HoldfastError {
+): Promise<HoldfastError> {
+  const { name: location, capabilities } = store
   // An unmounted disk leaves an empty folder, and a scheduled run waits for its return.
   const details = canBeUnmounted && id !== undefined && found === undefined ? { isOutage: true } : {}
   const refuse = (reason: string, next: string) =>
     errors.repositoryMismatch(`Cannot write to the repository ${name}: ${reason}`, { object: name, next, details })
   const otherAdvice = capabilities.isObjectStorage ? 'look for deleted objects' : 'mount its disk'
-  const checkLocation = `${capabilities.hasVersions ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : otherAdvice}, or correct repositories.${name}`
+  const canUndelete = await hasHiddenVersion(store, [REPOSITORY_ID_KEY])
+  const checkLocation = `${canUndelete ? `look for hidden objects with "${formatUndeleteCommand(name)}"` : otherAdvice}, or correct repositories.${name}`
   const attach = `holdfast repository attach ${name}`
   if (id === undefined && found === undefined)
     return refuse(
@@ -192,10 +195,11 @@ function repositoryMismatchError(
       `the configuration has no repositories.${name}.id, and ${location} has the ID ${found}`,
       `${attach}, then restart the workers`,
     )
+  // With a new ID, the records that the repository has lost would no longer be expected.
   if (found === undefined)
     return refuse(
       `${location} has no repository ID, but ${id} is expected`,
-      `${checkLocation}. To create a new repository there, remove repositories.${name}.id and run: holdfast repository init ${name}`,
+      `${checkLocation}. If the ID is lost for good${capabilities.isObjectStorage ? ', for example to a lifecycle rule' : ''}, store it again: holdfast repository init ${name} --id ${id}`,
     )
   return refuse(
     `${location} has the repository ID ${found}, but ${id} is expected`,

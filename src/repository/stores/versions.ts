@@ -1,5 +1,5 @@
 /** Selects the version of an object at a given time, and refuses stores without versions. */
-import { errors } from '../../core/errors.ts'
+import { errors, HoldfastError } from '../../core/errors.ts'
 import type { ObjectHistory, ObjectVersion, Store, StoreCapabilities, VersionOperations } from './store.ts'
 
 /**
@@ -35,4 +35,22 @@ export function noVersionsError(name: string, { isObjectStorage }: StoreCapabili
 export function requireVersions({ name, capabilities, versions }: Store): VersionOperations {
   if (versions) return versions
   throw noVersionsError(name, capabilities)
+}
+
+/** Limits the requests of {@link hasHiddenVersion}, which sends one for each key. */
+const MAX_PROBED_KEYS = 10
+
+/**
+ * Returns true if one of the last of these keys has a version that is not current, so that `repository undelete` has
+ * something to bring back. Returns false if the bucket has no versioning, or its versions cannot be listed.
+ */
+export async function hasHiddenVersion({ versions }: Store, keys: readonly string[]): Promise<boolean> {
+  try {
+    for (const key of keys.slice(-MAX_PROBED_KEYS))
+      for await (const history of versions?.list(key) ?? [])
+        if (history.key === key && history.versions.some(({ isCurrent }) => !isCurrent)) return true
+  } catch (error) {
+    if (!(error instanceof HoldfastError)) throw error
+  }
+  return false
 }

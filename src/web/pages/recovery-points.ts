@@ -133,7 +133,8 @@ export function renderKind({ kind, parents, fork, dataTime }: LocatedPoint): str
 }
 
 /** Renders the verification state of a recovery point. Only a test restore counts as verified. */
-export function verificationBadge({ verified, verification, applied }: LocatedPoint): string {
+export function verificationBadge({ verified, verification, applied, missingParent }: LocatedPoint): string {
+  if (missingParent) return badge('bad', 'Base missing')
   if (verified) return badge('good', 'Verified')
   if (verification?.ok === false) return badge('bad', 'Failed')
   if (applied?.isVerified) return badge('good', 'Applied to the standby')
