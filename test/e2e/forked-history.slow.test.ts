@@ -175,9 +175,17 @@ describe('a physical source', { timeout: 300_000 }, () => {
     expect(await listMarks('cluster')).toEqual({ [target.id]: 'current', [later.id]: 'abandoned' })
     expect(await listMarks('dump')).toEqual({ [dump.id]: 'abandoned' })
     expect(await listMarks('staging')).toEqual({ [staging.id]: 'current' })
-    expect(warningsOf(await backUp('cluster', { kind: 'incremental' }))).toContainEqual(
-      expect.stringContaining('a backup on an abandoned'),
-    )
+    const next = await backUp('cluster', { kind: 'incremental' })
+    expect(warningsOf(next)).toContainEqual(expect.stringContaining('a backup on an abandoned'))
+
+    // The WAL across the fork is replayed from the last backup before it.
+    expect(await cli('verify', 'cluster', next.id)).toMatchObject({ code: 0 })
+    const { points } = JSON.parse((await cli('point', 'list', 'cluster', '--json')).stdout) as {
+      points: PointSummary[]
+    }
+    const find = ({ id }: { id: string }) => points.find((point) => point.id === id)
+    expect(find(next)?.walReplay).toMatchObject({ ok: true })
+    expect(Date.parse(find(next)?.walReplay?.since ?? '')).toBeLessThan(Date.parse(find(later)?.completedAt ?? ''))
   })
 
   it('marks a backup of the old primary while the new primary has only archived WAL', async () => {
