@@ -94,9 +94,8 @@ async function testRanges(job: ReplayJob, notes: string[]): Promise<Outcome | un
   const { catalog, source, id, manifest, isNewBackup } = job
   const points = (await catalog.listPoints(source)).filter(({ driver }) => driver === manifest.driver).sort(newestFirst)
   const index = points.findIndex((point) => point.id === id)
-  const previous = points[index + 1]
 
-  const before = previous && (await planFromPrevious(job, previous, points))
+  const before = await planRangeBefore(job, points.slice(index + 1), points)
   if (before?.skipReason) notes.push(`the WAL before ${id} was not replayed: ${before.skipReason}`)
   // A new backup after a failed replay shows that the source can be recovered again.
   const needsEnd = index === 0 && (!isNewBackup || findFailedWalReplay(points) !== undefined)
@@ -121,6 +120,23 @@ async function testRanges(job: ReplayJob, notes: string[]): Promise<Outcome | un
 async function planRange({ driver }: ReplayJob, from: Manifest, to?: Manifest): Promise<PlannedRange | undefined> {
   const range = await driver.pointInTime?.planReplay?.(from, to)
   return range && { ...range, from, to }
+}
+
+/**
+ * Plans the replay from the newest of the `earlier` backups that is in the history of the job's backup. A failover may
+ * have abandoned the later ones. If none is, returns the skipped range of the newest.
+ */
+async function planRangeBefore(job: ReplayJob, earlier: readonly PointSummary[], points: readonly PointSummary[]) {
+  const systemId = job.manifest.consistency.systemId
+  let nearest: PlannedRange | undefined
+  for (const previous of earlier) {
+    // Each plan lists the WAL, which is not needed to rule out another cluster.
+    if (nearest && (previous.position?.systemId ?? systemId) !== systemId) continue
+    const range = await planFromPrevious(job, previous, points)
+    if (!range?.isOtherHistory) return range
+    nearest ??= range
+  }
+  return nearest
 }
 
 async function planFromPrevious(job: ReplayJob, previous: PointSummary, points: readonly PointSummary[]) {

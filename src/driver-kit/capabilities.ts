@@ -81,6 +81,8 @@ export interface WalReplayRange {
   target?: ReplayStopTarget
   /** The reason why no replay is possible, such as a gap. */
   skipReason?: string
+  /** True if the base backup is outside the history that the range follows. An earlier one may be inside. */
+  isOtherHistory?: true
 }
 
 /** The point-in-time recovery capability, for engines that can replay a log up to a target position. */

@@ -26,10 +26,19 @@ afterAll(async () => {
   await site?.close()
 })
 
-it.each(['orders', SOURCE])('restores the hypertable in %s', SLOW, async (source) => {
-  const { stdout, stderr } = await site.cli('restore', source, '--time', time, '--json')
+it.each([
+  ['orders', '--time'],
+  [SOURCE, '--time'],
+  [SOURCE, '--target'],
+])('restores the hypertable in %s with %s', SLOW, async (source, option) => {
+  const isEnd = option === '--target'
+  const { stdout, stderr } = await site.cli('restore', source, option, isEnd ? 'end-of-log' : time, '--json')
   expect(stdout, stderr).toContain('"connection"')
   const connection = withDatabase(JSON.parse(stdout).connection, 'orders')
-  expect(await queryColumn(connection, 'select value::text from public.readings')).toEqual(['1'])
-  expect(await queryColumn(connection, `select public.show_chunks('public.readings')::text`)).toHaveLength(1)
+  expect(await queryColumn(connection, 'select r.value::text from public.readings r order by 1')).toEqual(
+    isEnd ? ['1', '2'] : ['1'],
+  )
+  expect(await queryColumn(connection, `select public.show_chunks('public.readings')::text`)).toHaveLength(
+    isEnd ? 2 : 1,
+  )
 })

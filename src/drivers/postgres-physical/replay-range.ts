@@ -25,13 +25,18 @@ export function planReplayRange(listing: WalArchiveListing, from: Manifest, to?:
   const end = to && pitrBaseFromManifest(to)
   const since = base.stoppedAt
   if (end && end.systemId !== base.systemId)
-    return { since, segments: [], skipReason: `${from.id} is a backup of another cluster` }
+    return { since, segments: [], skipReason: `${from.id} is a backup of another cluster`, isOtherHistory: true }
 
   const timeline =
     end?.timeline ??
     listing.segments.reduce((highest, { wal }) => Math.max(highest, parseSegmentTimeline(wal)), base.timeline)
   if (!isInTimelineHistory(base, timeline, listing))
-    return { since, segments: [], skipReason: `${from.id} is not in the history of timeline ${timeline}` }
+    return {
+      since,
+      segments: [],
+      skipReason: `${from.id} is not in the history of timeline ${timeline}`,
+      isOtherHistory: true,
+    }
 
   const numberOf = (wal: string) => parseSegmentName(wal, segmentBytes)?.number ?? -1
   const first = numberOf(base.walStart)

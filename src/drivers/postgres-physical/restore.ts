@@ -22,10 +22,11 @@ import {
 } from '../../postgres/instance/isolated-instance.ts'
 import { listCollationWarnings } from '../../postgres/backup/collations-and-extensions.ts'
 import { findBinDir, parseMajorVersion, readProgramVersion } from '../../postgres/programs.ts'
-import { configureScratchInstance } from '../../postgres/instance/scratch-settings.ts'
+import { configureScratchInstance, preloadLaterLibraries } from '../../postgres/instance/scratch-settings.ts'
 import { listPhysicalOmissions } from '../../postgres/backup/table-selection.ts'
 import { SCRATCH_USER } from '../../util/process/launch.ts'
 import type { ReplayStopTarget, RestoredInstance, RestoreJob, RestoreOutput } from '../../driver-kit/job.ts'
+import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { requireFreeSpace } from '../../util/filesystem/free-space.ts'
 import { installWalRequestScript, serveWal, walRequestCommand, walRequestDir } from './basebackup/serve-wal.ts'
 import { describeBranch, getLastReplayedSegment, isBranchAt, readBranchPoint } from './branch-point.ts'
@@ -260,8 +261,11 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     osUser: SCRATCH_USER,
   }
   const stoppedAt = await serveWal(served, dirs.workDir, job.signal, async (signal) => {
-    const stopped = await replay({ ...job, signal }, { dataDir: dirs.dataDir, binDir, connection }, settings)
+    const instance = { dataDir: dirs.dataDir, binDir, connection, database }
+    const stopped = await replay({ ...job, signal }, instance, settings)
     if (stopAt) requireTargetReached(stopped, stopAt, newestSegment(listing, plan.timeline))
+    if (stopAt && (await preloadLaterLibraries(job, instance, setup)))
+      await restart({ ...job, signal }, instance, settings, stopped)
     const position = { ...stopped, timeline: timelineAt(stopped.lsn, plan.timeline, listing.histories) }
     await writeFile(join(dir, STOP_FILE), JSON.stringify(position))
     if (job.promote && stopped.paused) {
@@ -345,7 +349,7 @@ async function replay(
   const raised: Record<string, string> = {}
   for (let restarts = 0; restarts <= MAX_SETTING_RESTARTS; restarts++) {
     await writeAutoConf(dataDir, { ...RESTORED_INSTANCE_SETTINGS, ...recovery, ...raised }, SCRATCH_USER)
-    const readLog = followLog(logFile, restarts === 0 ? 0 : (await stat(logFile)).size)
+    const readLog = followLog(logFile, (await stat(logFile).catch(ifMissing(undefined)))?.size ?? 0)
     const outcome = await startInstance({
       dataDir,
       binDir,
@@ -373,6 +377,27 @@ async function replay(
       next: 'start from a later recovery point',
     },
   )
+}
+
+/**
+ * Starts an instance again after its replay has ended at `stopped`. A paused instance repeats the replay since its last
+ * restartpoint.
+ *
+ * @throws TARGET_NOT_REACHED if that replay ends at another position.
+ */
+async function restart(
+  job: PhysicalRestoreJob,
+  instance: { dataDir: string; binDir: string; connection: string },
+  recovery: Record<string, string>,
+  stopped: ReplayStopPosition,
+): Promise<void> {
+  if (!stopped.paused) return startInstance({ ...instance, mounts: listInstanceMounts(job.dir), signal: job.signal })
+  const { lsn } = await replay(job, instance, recovery)
+  if (lsn !== stopped.lsn)
+    throw errors.targetNotReached(`After a restart, the replay stopped at ${lsn} instead of ${stopped.lsn}`, {
+      object: instance.dataDir,
+      next: 'start the restore again',
+    })
 }
 
 /**

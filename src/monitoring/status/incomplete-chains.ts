@@ -2,16 +2,7 @@
 import { hasCompleteChain } from '../../core/points/missing-parents.ts'
 import { findNewestPoint } from '../../core/points/selection-rules.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
-import type { SourceFacts } from './overview.ts'
-
-/** The newest recovery point `id` of a source in one repository, which lacks the backup `missingParent`. */
-export interface IncompleteChain {
-  repository: string
-  id: string
-  missingParent: string
-  /** Another repository that can restore this recovery point or a newer one, if any. */
-  completeIn?: string
-}
+import type { IncompleteChain, SourceFacts } from './overview.ts'
 
 /**
  * Returns the incomplete chains of a source. Older chains are left out: a new full backup ends the problem.

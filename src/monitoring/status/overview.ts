@@ -43,7 +43,6 @@ import type { SiteLoss } from './site-loss.ts'
 import type { UnlistedDatabases } from './unlisted-databases.ts'
 import type { WarmStandbyStatus } from '../../contract/warm-standby.ts'
 import type { MissingPrograms } from './missing-programs.ts'
-import type { IncompleteChain } from './incomplete-chains.ts'
 import type { RepositoryDamage } from './repository-damage.ts'
 import { getDataTime } from '../../core/records/schemas.ts'
 
@@ -60,6 +59,15 @@ export const findRepairCommand = ({ repositories: [own] = [], replicas = [] }: S
 export type Remedy =
   | { type: 'backup'; input: { source: string; verify?: 'full' } }
   | { type: 'verifyRestore'; input: { source: string; recoveryPoint: string } }
+
+/** The newest recovery point `id` of a source in one repository, which lacks the backup `missingParent`. */
+export interface IncompleteChain {
+  repository: string
+  id: string
+  missingParent: string
+  /** Another repository that can restore this recovery point or a newer one, if any. */
+  completeIn?: string
+}
 
 /** The observed state of one source, from which its health is computed. */
 export interface SourceFacts extends SourceStatus {

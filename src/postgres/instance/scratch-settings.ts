@@ -10,9 +10,9 @@ import { errors } from '../../core/errors.ts'
 import type { RestoreJob, SourcePreflightCheck } from '../../driver-kit/job.ts'
 import { adviceCheck, noteCheck } from '../../driver-kit/checks.ts'
 import { run } from '../../util/process/run.ts'
-import { type Client, queryValue } from '../connection/client.ts'
+import { type Client, queryColumn, queryValue, withClient, withDatabase } from '../connection/client.ts'
 import { EXTENSIONS, listRecordedExtensions } from '../extensions.ts'
-import { sandboxPostgres, saveScratchSettings, writeConfigFiles } from './isolated-instance.ts'
+import { sandboxPostgres, saveScratchSettings, stopInstance, writeConfigFiles } from './isolated-instance.ts'
 import { parseMajorVersion, readDataDirVersion } from '../programs.ts'
 import {
   listRequiredLibraries,
@@ -58,6 +58,11 @@ export interface ScratchSetup {
 const STATEMENT_LOGGING = /^(?:pgaudit|auto_explain)\./
 /** The server function with which a library defines WAL records of its own. */
 const WAL_RECORDS_SYMBOL = 'RegisterCustomRmgr'
+/** The server variable with which a library finds out whether it is being preloaded. */
+const PRELOAD_SYMBOL = 'process_shared_preload_libraries_in_progress'
+/** A connection limit of -2 marks a database whose DROP was interrupted. */
+const OPEN_DATABASES_SQL =
+  'select d.datname::text from pg_catalog.pg_database d where d.datallowconn and d.datconnlimit <> -2'
 /** Matches the setting names that the syntax of postgresql.conf allows. */
 const FILE_NAME = /^\w+(?:\.\w+)?$/
 /** Matches a library's parameter that names a file, a command or another system. */
@@ -115,6 +120,53 @@ export async function configureScratchInstance(job: ScratchRestore, target: Scra
     }
   await saveScratchSettings(target.dataDir, settings)
   return { settings, remaining: Object.fromEntries(all.filter(([name]) => !FILE_NAME.test(name))), warnings, notes }
+}
+
+/**
+ * Preloads the libraries of the extensions that a WAL replay has created, which the base backup could not record. If
+ * there is such a library, stops the running instance and updates `setup` and the saved settings.
+ *
+ * @returns True if the instance was stopped. The caller must start it again.
+ */
+export async function preloadLaterLibraries(
+  job: ScratchRestore,
+  target: ScratchTarget & { connection: string },
+  setup: ScratchSetup,
+): Promise<boolean> {
+  const list = 'shared_preload_libraries'
+  const { versions } = job.manifest
+  const preloaded = splitLibraryList(setup.settings[list]).map(toLibraryName)
+  const added = new Set<string>()
+  for (const extension of await listClusterExtensions(target.connection, job.signal)) {
+    const { preload, needsLibraryInSessions } = EXTENSIONS[extension] ?? {}
+    const name = preload ?? extension
+    const isRecorded = `extension ${extension}` in versions || `cluster extension ${extension}` in versions
+    if (isRecorded || needsLibraryInSessions || preloaded.includes(name)) continue
+    const file = await findLibrary(target.binDir, name)
+    if (preload || (file && (await readFile(file.path)).includes(PRELOAD_SYMBOL))) added.add(name)
+  }
+  if (added.size === 0) return false
+
+  // PostgreSQL tests a library only in a data directory that is not in use.
+  await stopInstance(target)
+  for (const name of added) {
+    const { problem, note } = await addLibrary(job, target, setup.settings, { list, name })
+    if (problem !== undefined) setup.warnings.push(`the restored instance runs without the library ${name}: ${problem}`)
+    if (note !== undefined) setup.notes.push(note)
+  }
+  await saveScratchSettings(target.dataDir, setup.settings)
+  return true
+}
+
+/** Returns the extensions of all databases. Skips a database that cannot be read, which fails only its own checks. */
+async function listClusterExtensions(connection: string, signal: AbortSignal): Promise<string[]> {
+  const names: string[] = []
+  for (const database of await queryColumn(connection, OPEN_DATABASES_SQL)) {
+    const read = (client: Client) => queryColumn(client, 'select e.extname::text from pg_catalog.pg_extension e')
+    names.push(...(await withClient(withDatabase(connection, database), { signal }, read).catch(() => [])))
+    signal.throwIfAborted()
+  }
+  return [...new Set(names)]
 }
 
 /**
