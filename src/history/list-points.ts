@@ -95,7 +95,7 @@ const isReplicated = ({ sources }: Config, repository: string): boolean =>
     (source) => listReplicaTargets(source).length > 0 && listSourceRepositories(source).includes(repository),
   )
 
-/** A copy whose parents exist in its repository is preferred to one whose parents do not. */
+/** Prefers the copy that has a complete chain in its repository. */
 const isPreferred = (copy: PointSummary, other: PointSummary, byDefault: boolean): boolean =>
   !copy.missingParent === !other.missingParent ? byDefault : !copy.missingParent
 

@@ -77,7 +77,7 @@ const selectNewest = (inventories: (DatabaseInventory | undefined)[]): DatabaseI
  * Reads the first repository, which receives each version first. The others count only if it is unreadable or has no
  * inventory.
  *
- * @param canRebuild - If true, a repository without an inventory provides one that is derived from its backups.
+ * @param canRebuild - If true, a repository without an inventory returns an inventory that is derived from its backups.
  */
 async function readNewest(
   config: Config,
