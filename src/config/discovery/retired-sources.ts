@@ -112,7 +112,7 @@ export async function includeIfRetired(services: CatalogProvider, config: Config
 
 /** Returns the names of the retired sources in a listing of all recovery points, sorted. Empty if that is unknown. */
 export const listRetiredSources = (config: Config, points: readonly PointSummary[]): string[] =>
-  [...(config.serverSources?.values() ?? [])].some(({ inventory }) => !inventory)
+  findInventoryError(config)
     ? []
     : [...new Set(points.map(({ source }) => source))].filter((source) => !Object.hasOwn(config.sources, source)).sort()
 
