@@ -182,6 +182,7 @@ export async function readServerSettings(
   const access = await readSettingsAccess(client, original ? undefined : connection)
   recorded.unreadable = access.unreadable
   recorded.provider = access.provider
+  const running = recorded.libraries['shared_preload_libraries']
   if (original) {
     const { libraries, sizes, unreadable, session } = structuredClone(original)
     Object.assign(recorded, { libraries, sizes, unreadable, session: { ...recorded.session, ...session } })
@@ -213,12 +214,24 @@ export async function readServerSettings(
     })
     if (value) recorded.session[name] = value
   }
+  return addPreloads(client, recorded, running)
+}
+
+/**
+ * Sets `preloads`, if the list of preloaded libraries is known.
+ *
+ * @param running - The list of the connected server. A restored copy also preloads the libraries of the extensions that
+ *   its replay has created. They are added to the recorded list, which is older.
+ */
+async function addPreloads(client: Client, recorded: RecordedSettings, running?: string): Promise<RecordedSettings> {
   const shared = recorded.libraries['shared_preload_libraries']
   if (shared === undefined) return recorded
-  const names = (await queryColumn(client, 'select extname::text from pg_extension')).map(
-    (name) => EXTENSIONS[name]?.preload ?? name,
-  )
-  return { ...recorded, preloads: names.filter((name) => splitLibraryList(shared).map(toLibraryName).includes(name)) }
+  const isListed = (list: string | undefined, name: string) => splitLibraryList(list).map(toLibraryName).includes(name)
+  const preloads = (await queryColumn(client, 'select extname::text from pg_extension'))
+    .map((name) => EXTENSIONS[name]?.preload ?? name)
+    .filter((name) => isListed(shared, name) || isListed(running, name))
+  const list = [shared, ...preloads.filter((name) => !isListed(shared, name))].filter(Boolean).join()
+  return { ...recorded, libraries: { ...recorded.libraries, shared_preload_libraries: list }, preloads }
 }
 
 const INSUFFICIENT_PRIVILEGE = '42501'
