@@ -71,20 +71,13 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   const recovered = await unpackKit(kit, resolve(options.into ?? '.'))
   await locateRepositories(recovered, kit, locations, ask)
   for (const note of await selectCredentials(recovered, kit, Object.keys(locations))) output.note(note)
-  const prepared = await prepareDatabases(recovered, context.options.asOf)
-  const config = viewConfigAsOf(prepared.config, context.options.asOf)
+  const config = viewConfigAsOf(await prepareDatabases(recovered, context.options.asOf), context.options.asOf)
   const services = await context.wiring.openServices(config)
-  const recovery = openRecovery({ config, services, recovered }, options.time)
+  const recovery = await openRecovery({ config, services, recovered }, options.time)
   try {
     await requireUnmovedRepositories(services, config, recovered.file)
     for (const name of named) getSourceConfig(config, name)
-    const { plan, warnings } = await recovery.plan(new Map(Object.entries(points)), options.set)
-    warnings.push(...prepared.warnings)
-    if (plan.length === 0 && (options.time ?? options.point ?? options.set) !== undefined)
-      warnings.push({
-        id: 'point-choice',
-        message: `Nothing was restored from the requested moment, because no source in ${recovered.file} waits for its recovery. To recover again, name a new folder with --into`,
-      })
+    const { plan, servers, warnings } = await recovery.plan(new Map(Object.entries(points)), options.set)
     const rows = plan.map(({ name, point, holders, replay, isVerified = point?.verified }) => [
       ...[name, getSourceConfig(config, name).driver, replay ? formatReplay(replay) : (point?.id ?? 'NONE')],
       ...[
@@ -95,7 +88,8 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     ])
     const table = formatColumns([['source', 'driver', 'recovery point', 'size', 'verified', 'repositories'], ...rows])
     output.note([...formatWarnings(warnings), ...table, ''].join('\n'))
-    await askForTargets({ config, folder: dirname(recovered.file), plan, targets, server: options.server }, ask)
+    const folder = dirname(recovered.file)
+    const server = await askForTargets({ config, folder, plan, targets, server: options.server }, ask)
 
     // An earlier attempt may have been killed.
     await removeOrphanedDirs(Object.values(config.sources))
@@ -103,15 +97,24 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
     const { skipUnrestorable, acceptDifference: acceptDifferences } = options
     const roles = options.role && parseNameValuePairs(options.role, '--role', 'postgres=admin')
     const onProgress = ({ phase }: Progress) => output.progress(phase)
-    const { sources, waiting } = await withInterruptSignal((signal) =>
-      recovery.restore(plan, { targets, roles, skipUnrestorable, acceptDifferences, signal, onProgress }),
+    const choices = { targets, server, roles, skipUnrestorable, acceptDifferences }
+    const result = await withInterruptSignal((signal) =>
+      recovery.restore({ plan, servers }, { ...choices, signal, onProgress }),
     )
-    output.result({ config: recovered.file, sources, waiting, warnings, notHeld: kit.notHeld }, [
+    const { sources, waiting, notes } = result
+    warnings.push(...result.warnings)
+    if (sources.length === 0 && (options.time ?? options.point ?? options.set) !== undefined)
+      warnings.push({
+        id: 'point-choice',
+        message: `Nothing was restored from the requested moment, because no source in ${recovered.file} waits for its recovery. To recover again, name a new folder with --into`,
+      })
+    output.result({ config: recovered.file, sources, waiting, warnings, notes, notHeld: kit.notHeld }, [
       ...sources.flatMap(({ source, summary, warnings, notes }) => [
         `${source}: ${summary}`,
-        ...[...formatWarnings(warnings), ...notes].map((line) => `  ${line}`),
+        ...[...formatWarnings(warnings), ...notes].map((line) => `  ${line.replaceAll('\n', '\n        ')}`),
       ]),
       ...formatWarnings(warnings),
+      ...notes,
       ...formatNotHeld(kit),
       ...formatNextSteps(recovered.file, waiting),
     ])
@@ -123,25 +126,28 @@ export async function recoverFromKit(context: CommandContext, options: RecoverOp
   }
 }
 
-function formatReplay({ time, completeAt = time, isDropped }: ReplayPlan): string {
-  const end = Date.parse(completeAt) < Date.parse(time) ? completeAt : time
-  return `WAL up to ${isDropped ? 'its drop' : end}`
+function formatReplay({ stopTime, completeAt, replaysAll, isDropped }: ReplayPlan): string {
+  if (isDropped) return 'WAL up to its drop'
+  // Only a replay finds the last commit of WAL that was not streamed.
+  if (completeAt === undefined) return `WAL up to ${replaysAll ? 'its last commit' : stopTime}`
+  return `WAL up to ${Date.parse(completeAt) < Date.parse(stopTime) ? completeAt : stopTime}`
 }
 
 interface TargetRequest {
   config: Config
   folder: string
-  plan: { name: string; point?: object; followsDatabases?: boolean }[]
+  plan: { name: string; point?: object; replay?: object; followsDatabases?: boolean }[]
   /** The answers so far, by source. Receives the new ones. */
   targets: Map<string, string>
   server?: string
 }
 
-async function askForTargets({ config, folder, plan, targets, server }: TargetRequest, ask: Ask): Promise<void> {
+/** Fills `targets`. Returns the server for databases without a target of their own, if the user has named one. */
+async function askForTargets({ config, folder, plan, targets, server }: TargetRequest, ask: Ask) {
   const servers = new Map<string, string>()
   let lastServer: string | undefined
-  for (const { name, point, followsDatabases } of plan) {
-    if (!point || followsDatabases) continue
+  for (const { name, point, replay, followsDatabases } of plan) {
+    if (!(point ?? replay) || followsDatabases) continue
     const source = getSourceConfig(config, name)
     const askFor = (what: string, suggestion?: string) =>
       ask(`Where should ${name} go? Enter ${what}, "keep" if it is intact, or "skip"`, { suggestion })
@@ -161,6 +167,8 @@ async function askForTargets({ config, folder, plan, targets, server }: TargetRe
     if (!withPassword.has(target)) withPassword.set(target, await askForPassword(target, ask))
     targets.set(name, withPassword.get(target) ?? target)
   }
+  const shared = server ?? lastServer
+  return shared && (withPassword.get(shared) ?? shared)
 }
 
 /**

@@ -126,7 +126,7 @@ export function clusterChangeMessage(
 /** Formats the command of a restore request again, with a time or a recovery point. */
 export const formatChoiceCommand = (
   request: Omit<Parameters<typeof formatRestoreCommand>[0], 'recoveryPoint'>,
-  choice: { time: string } | { id: string },
+  choice: { time: string; timeline?: number } | { id: string },
 ): string =>
   formatRestoreCommand({
     ...request,
@@ -135,6 +135,10 @@ export const formatChoiceCommand = (
     safetyBackup: request.inPlace ? request.safetyBackup : undefined,
     ...('id' in choice ? { recoveryPoint: choice.id, target: undefined } : { recoveryPoint: 'latest', target: choice }),
   })
+
+/** Returns the last time (ISO 8601) that can be restored, if a replay has failed at damaged WAL. */
+export const findLastIntactMoment = ({ details }: { details: { lastIntactAt?: unknown } }): string | undefined =>
+  typeof details.lastIntactAt === 'string' ? details.lastIntactAt : undefined
 
 /** Returns the note that the WAL has commits after the newest dump. `command` restores the last one. */
 export const describeNewerWal = (

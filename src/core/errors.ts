@@ -122,7 +122,7 @@ export const ERRORS = {
     EXIT.refused,
     'choose a target inside the recovery window: holdfast status --window',
   ),
-  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target, or --target end-of-log'),
+  TARGET_NOT_REACHED: entry(false, EXIT.integrity, 'choose an earlier target from holdfast status --window'),
   TARGET_AMBIGUOUS: entry(false, EXIT.usage, 'specify the timeline with --target timeline=NUMBER'),
   CONFIRM_MISMATCH: entry(false, EXIT.refused, 'repeat the command without --confirm, and review what it would change'),
   CONFIRM_EXPIRED: entry(false, EXIT.unconfirmed, 'start the request again, and confirm it before it expires'),
@@ -361,6 +361,8 @@ export interface FailureParts {
   isUnknownName?: boolean
   /** Set if the WAL has a mistake that could not be replayed: the command that repairs from a dump instead. */
   dumpCommand?: string
+  /** Set if a replay has failed at damaged WAL: the last time (ISO 8601) that can be restored. */
+  lastIntactAt?: string
   /** True if a standby needs WAL that neither its primary nor its archive has. */
   isWalGone?: boolean
   /** True if a more privileged login would avoid this failure. */

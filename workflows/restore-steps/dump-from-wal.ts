@@ -5,6 +5,7 @@ import {
   describeDefaultReplay,
   describeNewerWal,
   describeReplayOutcome,
+  findLastIntactMoment,
   formatChoiceCommand,
   type ReplayPlan,
 } from '../../src/contract/wal-recovery.ts'
@@ -72,12 +73,19 @@ export async function dumpFromWal(job: RestoreJob): Promise<RecoveredDump | unde
     const { code, reason, next = 'fix that, and restore again', details } = rootFailure(error)
     if (isCancellation(error) || code === 'PREEMPTED' || 'isSafetyBackup' in details) throw error
     const message = `Cannot recover ${source} from the WAL of ${walSource}: ${reason}`
-    if (!requested) return void run.warn('wal-missing', `${message}. A dump is restored, which lacks the later writes`)
+    const intact = findLastIntactMoment({ details })
+    const command = intact && formatChoiceCommand(request, { time: intact, timeline: request.timeline })
+    if (!requested) {
+      const offer = command ? `. For the last intact moment: ${command}` : ''
+      return void run.warn('wal-missing', `${message}. A dump is restored, which lacks the later writes${offer}`)
+    }
     const alternative =
       sequence === undefined
         ? `replace --time with the ID of an earlier dump: holdfast point list ${source}`
         : `take a backup, if the live database has the event: holdfast backup ${source}`
-    throw workflowFailure(toErrorCode(code, 'PROCESS_FAILED'), message, { next: `${next}. Or ${alternative}` })
+    throw workflowFailure(toErrorCode(code, 'PROCESS_FAILED'), message, {
+      next: command ? `for the last intact moment: ${command}\nor ${alternative}` : `${next}. Or ${alternative}`,
+    })
   })
   if (dump) recoveredDumps.set(run, dump)
   return dump

@@ -157,14 +157,8 @@ async function planInventory(
     if (listed.get(names.get(database) ?? '') !== database) names.set(database, source)
   for (const [database, source] of names) if ((listed.get(source) ?? database) !== database) names.delete(database)
 
-  const taken = new Set(listTakenNames(config))
-  const isFree = async (source: string, database: string) =>
-    !taken.has(source) &&
-    !(await hasBackupsOfOtherData(services, buildDatabaseSource(settings, database), source, database))
-  const assigned = await assignSourceNames(
-    databases.filter((database) => !names.has(database)),
-    isFree,
-  )
+  const unnamed = databases.filter((database) => !names.has(database))
+  const assigned = await nameDatabases(config, services, settings, unnamed)
 
   const entries = new Map(known.map((entry) => [entry.database, entry]))
   const previous = lastListings.get(formatAddress(connection))
@@ -176,6 +170,29 @@ async function planInventory(
       ? { droppedAt: new Date().toISOString(), ...lastSeen, ...entries.get(database), database, source }
       : { database, source }
   })
+}
+
+/**
+ * Returns a free source name for each new database of a server source, by database.
+ *
+ * @param options - With `ignoresErrors`, a name also counts as free if the repository cannot be read.
+ */
+export function nameDatabases(
+  config: Config,
+  services: Pick<DiscoveryServices, 'catalog'>,
+  settings: LogicalSourceConfig,
+  databases: readonly string[],
+  { ignoresErrors = false } = {},
+): Promise<Map<string, string>> {
+  const taken = new Set(listTakenNames(config))
+  const isUsed = (source: string, database: string) =>
+    hasBackupsOfOtherData(services, buildDatabaseSource(settings, database), source, database).catch(
+      (error: unknown) => (ignoresErrors ? false : Promise.reject(error)),
+    )
+  return assignSourceNames(
+    databases,
+    async (source, database) => !taken.has(source) && !(await isUsed(source, database)),
+  )
 }
 
 /**
@@ -232,7 +249,7 @@ const isOnServer = async (connection: string, other: string, host: string | unde
  * source. If the inventory is lost, this check also ensures that each database gets its former name again.
  */
 async function hasBackupsOfOtherData(
-  services: DiscoveryServices,
+  services: Pick<DiscoveryServices, 'catalog'>,
   settings: LogicalSourceConfig,
   source: string,
   database: string,

@@ -419,7 +419,8 @@ function filterBySystemId(all: readonly PitrBase[], systemId: string | undefined
 }
 
 /** Returns the earliest time target that certainly follows a backup with the recorded end time `stoppedAt`. */
-const firstTimeAfter = (stoppedAt: string): string => new Date(Date.parse(stoppedAt) + WHOLE_SECOND_MS).toISOString()
+export const firstTimeAfter = (stoppedAt: string): string =>
+  new Date(Date.parse(stoppedAt) + WHOLE_SECOND_MS).toISOString()
 
 /**
  * Returns the first whole second of a window that a restore accepts as its target (ISO 8601). Returns the end of the

@@ -104,6 +104,11 @@ export interface WalArchive {
    * @param restored - Reads the WAL of this restored cluster, because the live cluster may be lost or upgraded.
    */
   archiveGet(wal: string, to: string, restored?: InstanceDirs): Promise<boolean>
+  /**
+   * Returns the length of the streamed pieces of a segment that precede the first damaged one, and a function that
+   * joins them at the path `to`. Returns undefined if there are none.
+   */
+  openIntactStart?(wal: string): Promise<{ bytes: number; fetch(to: string): Promise<unknown> } | undefined>
   /** Returns true if the archive has the whole file. */
   hasWal(wal: string): Promise<boolean>
   /**

@@ -6,6 +6,7 @@ import { open } from 'node:fs/promises'
 import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import { until } from '../../util/concurrency/wait.ts'
 import type { DriverContext } from '../../core/progress.ts'
+import { roundUpToMillisecond } from '../../core/time/round-up.ts'
 import { queryRow, withClient } from '../../postgres/connection/client.ts'
 import { findRunningInstance } from '../../postgres/instance/isolated-instance.ts'
 
@@ -167,7 +168,7 @@ async function readPausedPosition(connection: string, reason: string): Promise<R
 
 async function readPromotedPosition(connection: string, log: ReplayLog): Promise<ReplayStopPosition | undefined> {
   if (!(await tryQueryRow(connection, 'select 1 where not pg_is_in_recovery()'))) return undefined
-  const time = log.lastCommit && new Date(log.lastCommit).toISOString()
+  const time = log.lastCommit && roundUpToMillisecond(log.lastCommit)
   return {
     lsn: log.redoDone ?? '0/0',
     time,
@@ -233,7 +234,7 @@ export function replayFailure(log: ReplayLog, object: string, cause?: unknown): 
       `the archived WAL ends before the target: ${progress}${badRecord ? `; the server logged: ${badRecord}` : ''}`,
       {
         ...options,
-        next: 'check the target; or choose an earlier target, or --target end-of-log',
+        next: `check the target; or choose an earlier one${log.lastCommit ? `, such as --time ${roundUpToMillisecond(log.lastCommit)}` : ''}`,
       },
     )
   if (log.isInconsistent || DAMAGE.test(fatal))

@@ -36,6 +36,7 @@ import type { ClusterPart, InstanceDirs, PhysicalEngine, RestorableBackup, WalAr
 import { CONFIGURATION } from './external-configuration.ts'
 import { provideForkSegments } from './fork-segments.ts'
 import { installGuard, listGuardPaths } from './install-wal-guard.ts'
+import { addLastIntactMoment, findIntactTimeStop, type WalAfterBackup } from './intact-wal.ts'
 import { listInvalidDatabaseWarnings } from './invalid-databases.ts'
 import { pitrBaseFromManifest } from './pitr-bases.ts'
 import {
@@ -60,7 +61,10 @@ import { planAcrossFork } from './fork-commits.ts'
 import { findTimeStop } from './time-target.ts'
 import { getNoEventTriggersSettings, handOverEventTriggers } from '../../postgres/instance/login-triggers.ts'
 
-type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig>
+type PhysicalRestoreJob = RestoreJob<PhysicalSourceConfig> & {
+  /** If true, a target may lie just before damaged WAL. Not for a live server, which reads the archive again. */
+  canEndAtDamage?: boolean
+}
 
 /**
  * Maximum number of times that an instance is restarted with higher limits during WAL replay. The source may have
@@ -85,13 +89,14 @@ export const STOP_FILE = 'holdfast-stop.json'
  * @throws SPACE_SHORT if the disk is too small.
  * @throws TARGET_OUT_OF_RANGE if this backup cannot reach the target.
  * @throws TARGET_NOT_REACHED if replay stops at another position than the target.
- * @throws INTEGRITY if the backup differs from its manifest or replay fails.
+ * @throws INTEGRITY if the backup differs from its manifest or replay fails. After damaged WAL, `details.lastIntactAt`
+ *   is the last time that can be restored.
  */
 export async function restore(engine: PhysicalEngine, job: PhysicalRestoreJob): Promise<RestoreOutput> {
   const stopAt = job.stopAt ?? toWalTarget(job.options)
   if (stopAt) parseRecoveryTarget(stopAt)
   const { target, stoppedAt, stoppedEarly, stopWarnings, setup } = await restoreAndReplay(
-    { ...job, stopAt },
+    { ...job, stopAt, canEndAtDamage: true },
     await engine.openBackup(job, stopAt !== undefined),
   )
   const warnings = [
@@ -217,23 +222,17 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
   const bundledWalDir = plan.needsBundledWal || stopAt?.time ? walDir : undefined
   if (plan.needsBundledWal) await downloadBundledWal(job, walDir)
   await backup.restoreFiles(dirs, job, part)
-  const fetch = (wal: string, to: string) => backup.archive.archiveGet(wal, to, dirs)
-  const wal = {
-    ...job,
-    listing,
-    timeline: plan.timeline,
-    base: pitrBaseFromManifest(manifest),
-    fetch,
-    walDir,
-    binDir,
-    osUser,
+  const base = pitrBaseFromManifest(manifest)
+  const stored = { ...job, archive: backup.archive, listing, timeline: plan.timeline, base, walDir, binDir, osUser }
+  const explainFailure = async (error: unknown): Promise<never> => {
+    const hasMoment = job.canEndAtDamage && (stopAt?.time || stopAt?.endOfLog)
+    throw hasMoment ? await addLastIntactMoment(error, stored, stopAt) : error
   }
-  const timeStop = stopAt?.time ? await findTimeStop(wal, stopAt) : undefined
-  await provideForkSegments(wal, dirs.dataDir)
+  const { timeStop, wal } = await prepareWal(job, stored, dirs).catch(explainFailure)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
   const guard = await installGuard(dirs, osUser)
   const limits = getRequiredSettings(await readControlData(dirs.dataDir, binDir, osUser))
-  const archiveGet = await isolateCluster(dirs, backup.archive, osUser)
+  const archiveGet = await isolateCluster(dirs, wal.archive, osUser)
   const setup = await configureScratchInstance(job, { dataDir: dirs.dataDir, binDir, database: backup.database })
 
   const { role, database } = backup
@@ -253,8 +252,9 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     ...getTablespaceSettings(manifest.versions['postgresql']),
   }
   // PostgreSQL reads ahead, and so may ask for the damaged segment before which it is to stop.
-  const listed = new Set(listing.segments.map((segment) => segment.wal))
-  const isBeyondEnd = (name: string) => stopAt?.acceptsEarlierEnd && !name.endsWith('.history') && !listed.has(name)
+  const listed = new Set(wal.listing.segments.map((segment) => segment.wal))
+  const isBeyondEnd = (name: string) =>
+    (stopAt?.acceptsEarlierEnd || timeStop?.isInclusive) && !name.endsWith('.history') && !listed.has(name)
   const served = {
     archive: async () => listing,
     archiveGet: async (name: string, to: string) => !isBeyondEnd(name) && archiveGet(name, to),
@@ -282,7 +282,7 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
         )
     }
     return position
-  })
+  }).catch(explainFailure)
 
   const target: RestoredInstance = { kind: stopAt ? 'new-instance' : 'scratch', dir, connection, database }
   return {
@@ -299,6 +299,20 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     listing,
     archiveGet: served.archiveGet,
   }
+}
+
+/** Finds the position of a target time, and provides the segments at a fork. Returns the WAL that the replay may read. */
+async function prepareWal({ stopAt, canEndAtDamage }: PhysicalRestoreJob, stored: WalAfterBackup, dirs: InstanceDirs) {
+  const withFetch = (wal: WalAfterBackup) => ({
+    ...wal,
+    fetch: (name: string, to: string) => wal.archive.archiveGet(name, to, dirs),
+  })
+  const { result: timeStop, wal } =
+    stopAt?.time && canEndAtDamage
+      ? await findIntactTimeStop(stored, dirs, stopAt)
+      : { result: stopAt?.time ? await findTimeStop(withFetch(stored), stopAt) : undefined, wal: stored }
+  await provideForkSegments(withFetch(wal), dirs.dataDir)
+  return { timeStop, wal }
 }
 
 /**

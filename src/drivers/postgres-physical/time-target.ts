@@ -8,6 +8,7 @@
  */
 import { errors } from '../../core/errors.ts'
 import { plural } from '../../core/format.ts'
+import { roundUpToMillisecond } from '../../core/time/round-up.ts'
 import { formatLsn, parseLsn, segmentNumberAt } from '../../core/wal/lsns.ts'
 import type { Warning } from '../../core/warnings.ts'
 import type { ResourceManager } from '../../driver-kit/capabilities.ts'
@@ -35,7 +36,7 @@ export interface TimeStop extends Pick<RestoreOutput, 'stoppedEarly'> {
  * bisection. With `beforeDropOf`, it also reads the segments between that position and the drop.
  *
  * @throws TARGET_NOT_REACHED if the archive has no transaction record after the target, so that earlier commits may be
- *   missing too, unless the target accepts that.
+ *   missing too, unless the target accepts that or is the time of the last transaction.
  * @throws INTEGRITY if pg_waldump cannot read a segment.
  */
 export async function findTimeStop(search: ArchivedWal, target: ReplayStopTarget): Promise<TimeStop> {
@@ -86,7 +87,6 @@ async function findLastTransaction(
   let last: TransactionRecord | undefined
   for (let number = low; ; number++) {
     const records = await listRecords(number)
-    if (!records && !acceptsEarlierEnd) throw notReachedError(target, nameOf(number), last)
     const next = records?.findIndex((record) => !isBefore(record)) ?? 0
     last = (next < 0 ? records?.at(-1) : records?.[next - 1]) ?? last
     if (next < 0) continue
@@ -95,7 +95,17 @@ async function findLastTransaction(
     if (!records) {
       // An exclusive target needs a further record, which may not follow the last transaction of the archive.
       const end = replayed === undefined ? { lsn: backupEnd } : { lsn: formatLsn(replayed), isInclusive: true }
-      return { ...end, stoppedEarly: 'end-of-wal' }
+      if (acceptsEarlierEnd) return { ...end, stoppedEarly: 'end-of-wal' }
+
+      // Windows and results end with the time of the last transaction, which they round up.
+      const newest =
+        listKnownFrom(parseLsn(backupEnd))
+          .map((record) => record.time)
+          .sort()
+          .at(-1) ?? ''
+      const lastMoment = newest && roundUpToMillisecond(newest)
+      if (lastMoment && [newest, toSortableTime(lastMoment)].includes(time)) return end
+      throw notReachedError(target, nameOf(number), last, lastMoment)
     }
 
     // The search has assumed that the times ascend.
@@ -111,12 +121,15 @@ function toSortableTime(time: string): string {
   return `${new Date(time).toISOString().slice(0, 19)}.${decimals.padEnd(6, '0').slice(0, 6)}Z`
 }
 
-const notReachedError = (target: string, missing: string, last: TransactionRecord | undefined) =>
+/** Does not advise the end of the log, which may be in another cluster or beyond a gap. */
+const notReachedError = (target: string, missing: string, last: TransactionRecord | undefined, lastMoment: string) =>
   errors.targetNotReached(
     `the archived WAL ends before the target ${target}: ${last ? `its last transaction is from ${last.time}, and ` : ''}the archive does not have ${missing}`,
     {
       object: missing,
-      next: 'choose an earlier target, or --target end-of-log, which gives the same state if nothing was committed since',
+      next: lastMoment
+        ? `choose an earlier target, or --time ${lastMoment}, which gives the same state if nothing was committed since`
+        : 'choose an earlier target, or name a recovery point instead of a target',
     },
   )
 

@@ -26,6 +26,8 @@ export interface DatabaseListing {
   suspendsWhenIdle?: true
 }
 
+type SessionOpener = <T>(database: string, use: (client: Client) => Promise<T>) => Promise<T>
+
 const DATABASES_SQL = `select datname::text as name, datallowconn and not datistemplate as "isUsable" from pg_database
   where datconnlimit <> -2 order by 1`
 const IS_EMPTY_SQL = `select not exists (select from pg_class c join pg_namespace n on n.oid = relnamespace
@@ -51,14 +53,20 @@ export const isResting = (connection: string): boolean =>
  *
  * @param connection - Without a database name, the session uses `postgres`.
  * @param options - `fallbacks` are the databases to connect to if the first one is missing or refuses the login.
+ *   `openSession` replaces the way to connect, for a server with untrusted data.
  * @throws SOURCE_UNREACHABLE if no login succeeds, or `signal` aborts.
  */
 export async function listDatabases(
   connection: string,
-  { fallbacks, signal }: { fallbacks: readonly string[]; signal: AbortSignal },
+  {
+    fallbacks,
+    signal,
+    openSession,
+  }: { fallbacks: readonly string[]; signal: AbortSignal; openSession?: SessionOpener },
 ): Promise<DatabaseListing> {
-  const open = <T>(database: string, use: (client: Client) => Promise<T>) =>
-    withClient(connection, { database, signal, applicationName: 'holdfast-discovery' }, use)
+  const open: SessionOpener =
+    openSession ??
+    ((database, use) => withClient(connection, { database, signal, applicationName: 'holdfast-discovery' }, use))
   const isRefusal = (error: unknown) => hasErrorCode(error, 'SOURCE_UNREACHABLE', 'SOURCE_UNFIT') && !error.retryable
   const isPostgresEmpty = () =>
     open('postgres', (client) => queryValue<boolean>(client, IS_EMPTY_SQL)).catch(

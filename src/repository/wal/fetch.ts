@@ -15,13 +15,15 @@ import {
   archivePrefix,
   parsePieceName,
   parseWalName,
+  readValidWalRecord,
   readWalRecord,
   tryWalCopies,
   type ReadableWalArchive,
   type WalRecord,
   type FetchableWalArchive,
 } from './layout.ts'
-import { readPieceChain } from './pieces.ts'
+import { findWalDamage } from './lost-files.ts'
+import { listPieceChain, readPieceChain } from './pieces.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { digestOfFile } from '../../util/filesystem/digest.ts'
@@ -67,6 +69,23 @@ export async function fetchWal(
     object: archivePrefix(archive.archive),
     next: 'mount its disk, or correct the bucket, the prefix or the path of the repository',
   })
+}
+
+/**
+ * Finds the pieces of a segment that precede the first damaged one.
+ *
+ * @returns Their length in bytes, and a function that joins them like {@link fetchWal}. Undefined if there are none.
+ */
+export async function openIntactPieces(archive: FetchableWalArchive, segment: string, systemId: string | undefined) {
+  const parts: FilePart[] = []
+  const withoutReplicas = { ...archive, replicas: undefined }
+  let bytes = 0
+  for (const { name, from, to } of await listPieceChain(archive, segment, systemId)) {
+    if (await findWalDamage(withoutReplicas, name)) break
+    parts.push({ from, record: await readValidWalRecord(archive, parseWalName(name)) })
+    bytes = to
+  }
+  return bytes === 0 ? undefined : { bytes, fetch: (destination: string) => fetchParts(archive, parts, destination) }
 }
 
 /** Calls `read` with `record`, and after an integrity error with the record of each later copy of that file. */

@@ -1,38 +1,72 @@
 /** Brings the databases of `recover` to one moment, with one replay for each server, and checks them before any load. */
 import { findEventsConfig, getSourceConfig } from '../../config/lookup.ts'
-import { clusterChangeMessage, type ReplayPlan, type RoutePlan } from '../../contract/wal-recovery.ts'
+import type { Config } from '../../config/schema.ts'
+import {
+  clusterChangeMessage,
+  findLastIntactMoment,
+  type ReplayPlan,
+  type RoutePlan,
+} from '../../contract/wal-recovery.ts'
 import { amendError, errors, HoldfastError, hasErrorCode } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { parseShrinkThreshold } from '../../core/retention/shrink.ts'
 import { describeTableLoss, selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
 import { formatBytes, formatList } from '../../core/format.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
+import type { Warning } from '../../core/warnings.ts'
 import { checkSize } from '../../drivers/check-size.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { readHistory } from '../../history/read-history.ts'
+import { isOfCluster } from '../../history/recovery-history.ts'
 import { createWalInspector } from '../../history/recovery-windows.ts'
 import { findClusterChange } from '../../history/choose-route.ts'
 import { type RecoveredPoint, saveDatabase, withReplayJob } from '../offline/from-wal.ts'
-import { hasDatabase, type ReplayJob, removeServer, replayServer } from '../wal/dump-from-wal.ts'
+import {
+  findDataTime,
+  hasDatabase,
+  type ReplayedServer,
+  type ReplayJob,
+  removeServer,
+  replayServer,
+} from '../wal/dump-from-wal.ts'
 import { createRoutePlanner, type WalRecoveryContext, warnIfUnlinked } from '../wal/plan-replay.ts'
 import type { TemporaryRepository } from '../wal/temporary-repository.ts'
 import type { PlannedSource } from './recover-source.ts'
 
 /**
- * Returns a function that plans the route of a source to `time` (ISO 8601), or to its last stored commit. It reads each
- * WAL archive once.
+ * Returns the functions that plan a route to `time` (ISO 8601), or to the last stored commit. They read each WAL archive
+ * once.
  *
- * @throws TARGET_AMBIGUOUS, from that function, if no time is given and the database exists in a new cluster.
+ * @param startedAt - As in `RecoveryState`.
  */
-export function createWalPlanner(context: WalRecoveryContext, time: string | undefined) {
+export function createWalPlanner(context: WalRecoveryContext, time: string | undefined, startedAt: string) {
   const inspectWal = createWalInspector(context)
   const planRoute = createRoutePlanner(context)
   const moment = { time: time ?? new Date().toISOString(), isLastCommit: time === undefined }
-  return async (source: string): Promise<RoutePlan> => {
-    if (getTraits(getSourceConfig(context.config, source)).walSource === undefined)
-      return { warnings: await warnIfUnlinked(context, source) }
 
+  /** Plans the replay of a whole server. The server that has replaced it may already have backups of its own. */
+  async function planServer(walSource: string): Promise<RoutePlan> {
+    const history = await readHistory(context, walSource, { inspectWal })
+    const earlier = history.bases.filter(({ completedAt }) => Date.parse(completedAt) < Date.parse(startedAt))
+    const windows = history.windows.filter(({ systemId }) => earlier.some((base) => isOfCluster(base, systemId)))
+    return planRoute({ ...history, walSource, points: [], windows }, moment).catch(adviseWithoutTimeline(walSource, moment.time))
+  }
+
+  /** @throws TARGET_AMBIGUOUS if no time is given and the database exists in a new cluster. */
+  async function planSource(source: string): Promise<RoutePlan> {
+    const { walSource } = getTraits(getSourceConfig(context.config, source))
+    if (walSource === undefined) return { warnings: await warnIfUnlinked(context, source) }
+
+    // Without a dump, only a replay can tell whether the database existed.
     const history = await readHistory(context, source, { inspectWal })
+    if (history.points.length === 0) {
+      const { replay, ...route } = await planServer(walSource)
+      return {
+        ...route,
+        replay: replay && { ...replay, source, name: context.config.discovered?.get(source)?.database },
+      }
+    }
+
     const change = time === undefined && findClusterChange(history)
     if (!change) return planRoute(history, moment).catch(adviseWithoutTimeline(source, moment.time))
     const { message, next } = clusterChangeMessage(source, change, (choice) =>
@@ -40,6 +74,7 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
     )
     throw errors.targetAmbiguous(message, { object: source, next })
   }
+  return { planServer, planSource }
 }
 
 /** `recover` cannot name a timeline, so it needs other advice for a time that has two histories. */
@@ -53,78 +88,161 @@ const adviseWithoutTimeline = (source: string, time: string) => (error: unknown)
   throw amendError(error, { next: `${choice}. To read the discarded writes afterwards: ${read}` })
 }
 
-type WalSource = PlannedSource & { replay: ReplayPlan }
+/** A database that is recovered from the WAL of its server. */
+export type WalSource = PlannedSource & { replay: ReplayPlan }
+
+/** The search of a replayed server for databases that have no source yet. */
+export interface DatabaseSearch {
+  replay: ReplayPlan
+  /** If false, the server is searched only if a database needs the same replay. */
+  isRequired: boolean
+  /** Returns the further databases to recover from `server`, and the configuration that has their sources. */
+  run(job: ReplayJob, server: ReplayedServer): Promise<{ config: Config; sources: WalSource[] }>
+}
+
+/** The result of all replays. The keys are the names of sources. */
+export interface RecoveredDatabases {
+  recovered: Map<string, RecoveredPoint>
+  failures: Map<string, HoldfastError>
+  /** The planned databases, and those that a search has found. */
+  sources: WalSource[]
+  /** The searches that have failed. */
+  warnings: Warning[]
+}
 
 /** A reason to distrust the last commit of a database, and the dump from before it. */
 type Suspicion = { source: string; problem: string; dumpId: string | undefined }
 
 /**
- * Recovers the databases, and calls `load` with their dumps, by source.
+ * Recovers the databases, and calls `load` with their dumps. A database that fails does not stop the others.
  *
  * @param context - `isLastCommit` is true if the user has named no time. The last commit may be an attacker's.
  * @throws NOT_READY, before `load`, if the last commit lacks a database, or much of its data.
- * @throws The error of a failed replay, with the options that restore the dumps instead.
+ * @throws The error of a failed replay, before `load`, if no database was recovered. Its advice has the options for the
+ *   last intact moment and for the dumps.
  */
 export async function withRecoveredDatabases<T>(
   context: WalRecoveryContext & DriverContext & { isLastCommit: boolean },
-  planned: readonly PlannedSource[],
-  load: (recovered: ReadonlyMap<string, RecoveredPoint>) => Promise<T>,
+  { planned, searches }: { planned: readonly PlannedSource[]; searches: readonly DatabaseSearch[] },
+  load: (databases: RecoveredDatabases) => Promise<T>,
 ): Promise<T> {
   const sources = planned.filter((source): source is WalSource => source.replay !== undefined)
-  if (!sources[0]) return load(new Map())
+  const result: RecoveredDatabases = { recovered: new Map(), failures: new Map(), sources, warnings: [] }
+  const first = sources[0] ?? searches.find(({ isRequired }) => isRequired)
+  if (!first) return load(result)
 
-  return withReplayJob(context, sources[0].replay, async (job, temporary) => {
-    const recovered = await replayAll({ ...job, temporary, isLastCommit: context.isLastCommit }, sources).catch(
-      (error: unknown) => {
-        if (!(error instanceof HoldfastError) || job.signal.aborted) throw error
-        const dumps = formatPointOptions(sources.map(({ name, choice }) => ({ source: name, dumpId: choice?.id })))
-        throw amendError(error, {
-          message: `Nothing was restored, because the recovery from the WAL failed: ${error.message}`,
-          next: `${error.next}. To restore the dumps instead, which lack the later writes, add ${dumps}`,
-        })
-      },
-    )
-
-    const suspicions = context.isLastCommit ? await listSuspicions(context, sources, recovered) : []
+  return withReplayJob(context, first.replay, async (job, temporary) => {
+    const config = await replayAll({ ...job, temporary, isLastCommit: context.isLastCommit }, searches, result)
+    const remaining = sources.filter(({ name }) => !result.failures.has(name))
+    const suspicions = context.isLastCommit
+      ? await listSuspicions({ ...context, config }, remaining, result.recovered)
+      : []
     if (suspicions.length > 0) throw suspicionError(suspicions, sources)
-    return load(recovered)
+    return load(result)
   })
 }
 
 const formatPointOptions = (dumps: Pick<Suspicion, 'source' | 'dumpId'>[]): string =>
   dumps.map(({ source, dumpId }) => (dumpId ? `--point ${source}=${dumpId}` : `--to ${source}=skip`)).join(' ')
 
+/** Returns the error of a recovery from the WAL, with the options that restore `sources` in another way. */
+function adviseAlternatives(error: HoldfastError, sources: readonly WalSource[]): HoldfastError {
+  const time = findLastIntactMoment(error)
+  const dumps = formatPointOptions(sources.map(({ name, choice }) => ({ source: name, dumpId: choice?.id })))
+  const next = [
+    time ? `for the last intact moment, add --time ${time}` : error.next,
+    sources.some(({ choice }) => choice)
+      ? `to restore the dumps instead, which lack the later writes, add ${dumps}`
+      : [],
+  ]
+  return amendError(error, {
+    message: `the recovery from the WAL failed: ${error.message}`,
+    next: next.flat().join('\n'),
+  })
+}
+
 /** Databases share a replay unless one was dropped earlier, or its history ends elsewhere. */
 const getReplayKey = ({ base, timeline, stopTime, replaysAll, isDropped, oid }: ReplayPlan): string =>
   [base.source, base.id, timeline, stopTime, replaysAll, isDropped ? oid : ''].join()
 
-/** Returns the recovered dumps. At the last commit, a database that is gone has none. */
+/**
+ * Fills `result`. At the last commit, a database with dumps that is gone gets neither a dump nor a failure.
+ *
+ * @returns The configuration with the sources that the searches have found.
+ */
 async function replayAll(
   job: ReplayJob & { temporary: TemporaryRepository; isLastCommit: boolean },
-  sources: readonly WalSource[],
-): Promise<Map<string, RecoveredPoint>> {
+  searches: readonly DatabaseSearch[],
+  { sources, recovered, failures, warnings }: RecoveredDatabases,
+): Promise<Config> {
   const { temporary, isLastCommit } = job
-  const recovered = new Map<string, RecoveredPoint>()
-  const plans = sources.map(({ replay }) => replay).filter(({ isDropped }) => !(isDropped && isLastCommit))
-  const replays = [...Map.groupBy(plans, getReplayKey).values()]
-  for (const shared of replays) {
-    const first = shared[0] as ReplayPlan
-    const report = (source: string) => ({
-      ...job,
-      onProgress: ({ phase }: { phase: string }) => job.onProgress({ phase: `${source}: ${phase}` }),
-    })
-    job.onProgress({ phase: `${first.base.source}: recover ${formatList(shared.map(({ source }) => source))}` })
-    const server = await replayServer(report(first.base.source), first)
-    for (const plan of shared) {
-      const isGone = !plan.isDropped && !(await hasDatabase(job, server, plan))
-      if (isGone && !isLastCommit) replays.push([{ ...plan, isDropped: true }])
-      if (isGone) continue
-      const options = { isLastCommit, fillsUnlogged: true }
-      recovered.set(plan.source, await saveDatabase(report(plan.source), temporary, { server, plan }, options))
-    }
-    await removeServer(job, first)
+  let { config } = job
+  const report = (source: string) => ({
+    ...job,
+    config,
+    onProgress: ({ phase }: { phase: string }) => job.onProgress({ phase: `${source}: ${phase}` }),
+  })
+  const toFailure = (error: unknown): HoldfastError => {
+    if (!(error instanceof HoldfastError) || job.signal.aborted) throw error
+    return error
   }
-  return recovered
+  const warnOfSearch = ({ replay }: DatabaseSearch, error: HoldfastError) => {
+    const { message, next } = adviseAlternatives(error, [])
+    const problem = `${replay.base.source} may have further databases, but ${message}. Next: ${next}`
+    warnings.push({ id: 'not-checked', message: problem })
+  }
+
+  const needed = sources.filter(({ replay }) => !(replay.isDropped && isLastCommit))
+  const groups = Map.groupBy(needed, ({ replay }) => getReplayKey(replay))
+  const replays = [...groups.values()].map((shared) => ({ plan: (shared[0] as WalSource).replay, shared }))
+  for (const { replay, isRequired } of searches)
+    if (isRequired && !groups.has(getReplayKey(replay))) replays.push({ plan: replay, shared: [] })
+
+  const failedReplays: HoldfastError[] = []
+  for (const { plan, shared } of replays) {
+    const search = searches.find(({ replay }) => getReplayKey(replay) === getReplayKey(plan))
+    const names = shared.length > 0 ? formatList(shared.map(({ name }) => name)) : 'the list of its databases'
+    job.onProgress({ phase: `${plan.base.source}: recover ${names}` })
+    const server = await replayServer(report(plan.base.source), plan).catch(toFailure)
+    if (server instanceof HoldfastError) {
+      const failure = adviseAlternatives(server, shared)
+      for (const { name } of shared) failures.set(name, failure)
+      if (shared.length > 0) failedReplays.push(failure)
+      else if (search) warnOfSearch(search, server)
+      await removeServer(job, plan)
+      continue
+    }
+
+    const found = await search
+      ?.run(report(plan.base.source), server)
+      .catch((error) => warnOfSearch(search, toFailure(error)))
+    config = found?.config ?? config
+    sources.push(...(found?.sources ?? []))
+
+    const recover = async (source: WalSource) => {
+      const { name, replay, choice } = source
+      if (replay.isDropped || (await hasDatabase(report(name), server, replay))) {
+        const options = { isLastCommit, fillsUnlogged: true }
+        recovered.set(name, await saveDatabase(report(name), temporary, { server, plan: replay }, options))
+      } else if (!isLastCommit && replay.oid !== undefined) {
+        const dropped = { ...replay, isDropped: true }
+        replays.push({ plan: dropped, shared: [{ ...source, replay: dropped }] })
+      } else if (!isLastCommit || !choice)
+        throw errors.notFound(`the server had no database of ${name} at ${findDataTime(server, replay)}`, {
+          object: name,
+          next: `repeat this command with a --time at which it existed. To go on without it, add --to ${name}=keep`,
+        })
+    }
+    for (const source of [...shared, ...(found?.sources ?? [])])
+      await recover(source).catch((error) => failures.set(source.name, adviseAlternatives(toFailure(error), [source])))
+    await removeServer(job, plan)
+  }
+
+  // An earlier moment can then still apply to all sources.
+  const [failure] = failedReplays
+  if (failure && recovered.size === 0)
+    throw amendError(failure, { message: `Nothing was restored, because ${failure.message}` })
+  return config
 }
 
 async function listSuspicions(
@@ -136,7 +254,7 @@ async function listSuspicions(
   for (const source of sources) {
     const manifest = recovered.get(source.name)?.point.manifest
     const found = manifest
-      ? await findShrink(context, source, manifest)
+      ? source.choice && (await findShrink(context, source, manifest))
       : { problem: 'was dropped or renamed', dumpId: source.choice?.id }
     if (found) suspicions.push({ source: source.name, ...found })
   }

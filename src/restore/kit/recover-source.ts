@@ -18,6 +18,7 @@ import { queryValue, withDatabase } from '../../postgres/connection/client.ts'
 import { formatAddress, readLoginRights } from '../../postgres/privileges/login-rights.ts'
 import type { OpenedServices } from '../../history/opened-services.ts'
 import type { ReplayPlan } from '../../contract/wal-recovery.ts'
+import type { ResolvedPoint } from '../choose-point.ts'
 import type { RecoveredPoint } from '../offline/from-wal.ts'
 import type { OfflineRepositories } from '../offline/repositories.ts'
 import { restoreDirectly, restoreFromAnyCopy, type chooseOfflinePoint } from '../offline/restore.ts'
@@ -67,12 +68,17 @@ export interface PlannedSource {
 export interface RecoveryOptions extends DriverContext {
   /** A connection string, a folder, `keep` or `skip`, by source. */
   targets: ReadonlyMap<string, string>
+  /** The connection string of the server for the databases that only a replay finds. */
+  server?: string
   skipUnrestorable?: boolean
   /** Maps roles of the backups to the roles of the server that get their objects. */
   roles?: Record<string, string>
   /** The tables whose rows may differ from the backup. They may belong to any source. */
   acceptDifferences?: readonly string[]
 }
+
+/** Returns true if a target names a place for the data. */
+export const isLoaded = (target: string | undefined): boolean => ![undefined, 'keep', 'skip'].includes(target)
 
 interface SourceRecovery extends RecoveredInstallation, PlannedSource, RecoveryOptions {
   /** The entry of `targets` for this source. */
@@ -103,18 +109,27 @@ type RestoredSource = Pick<SourceOutcome, 'state' | 'warnings' | 'notes'> & { lo
 export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome> {
   const { name: source, choice, target, recovered } = job
   const end = (state: SourceOutcome['state'], summary: string, next?: string): SourceOutcome => {
-    return { source, state, summary, warnings: [], notes: next ? [`next: ${next}`] : [], isBlocking: state !== 'kept' }
+    const warnings = state === 'failed' ? (job.warnings ?? []) : []
+    return { source, state, summary, warnings, notes: next ? [`next: ${next}`] : [], isBlocking: state !== 'kept' }
   }
   const fail = (error: unknown) =>
-    end('failed', `FAILED: ${messageOf(error)}`, error instanceof HoldfastError ? error.next : undefined)
+    end(
+      'failed',
+      `FAILED: ${messageOf(error)}`,
+      error instanceof HoldfastError ? error.next : 'fix that, and repeat this command',
+    )
   if (target === 'keep') return resumeSchedules(recovered, job.config, source).then(() => end('kept', 'kept as it is'))
-  if (target === 'skip') return end('skipped', 'skipped')
+  if (target === 'skip')
+    return end('skipped', 'skipped', `to restore it, repeat this command without --to ${source}=skip`)
   if (job.error) return fail(job.error)
-  if (!choice) {
-    const next = job.id && `list its recovery points in the recovered folder: holdfast point list ${source}`
+  if (!choice && !job.replay) {
+    const next = job.id
+      ? `list its recovery points in the recovered folder: holdfast point list ${source}`
+      : `if you have another copy of the repository, add --repository ${job.repositories.own}=FOLDER. To go on without its data, add --to ${source}=keep`
     return end('failed', `FAILED: no readable repository has ${job.id ?? 'a recovery point of it'}`, next)
   }
-  if (job.blocker) return end('skipped', `skipped, because ${job.blocker} must be restored first`)
+  if (job.blocker)
+    return end('skipped', `skipped, because ${job.blocker} must be restored first`, 'then repeat this command')
   if (target === undefined && isDump(getSourceConfig(job.config, source)))
     return end(
       'skipped',
@@ -126,13 +141,13 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
     const { fromWal } = job
     const restored = fromWal
       ? { ...(await restoreFrom(job, { ...fromWal.point, context })), repository: undefined }
-      : await restoreFromAnyCopy(job.repositories, choice, context, (point) => restoreFrom(job, point))
+      : await restoreFromAnyCopy(job.repositories, choice as ResolvedPoint, context, (point) => restoreFrom(job, point))
     const { state, location, repository, isLive } = restored
     if (isLive) await resumeSchedules(recovered, job.config, source)
 
-    const origin = fromWal ? `the state of ${fromWal.outcome.dataTime}` : `${choice.id} from ${repository}`
+    const origin = fromWal ? `the state of ${fromWal.outcome.dataTime}` : `${choice?.id} from ${repository}`
     const warnings = [...(job.warnings ?? []), ...(fromWal?.warnings ?? []), ...restored.warnings]
-    const notes = [(fromWal ?? choice).note ?? [], restored.notes].flat()
+    const notes = [(fromWal ?? choice)?.note ?? [], restored.notes].flat()
     return { source, state, summary: `${state} ${origin} into ${location}`, warnings, notes }
   } catch (error) {
     if (job.signal.aborted) throw error

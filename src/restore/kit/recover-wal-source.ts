@@ -38,8 +38,12 @@ export function followsItsDatabases(config: Config, name: string): boolean {
   return !settings.host && !getTraits(settings).group && listStreamedDatabases(config, name).length > 0
 }
 
-/** `restored` names the sources that this run has restored. */
-type StreamRecovery = RecoveredInstallation & DriverContext & { restored: readonly string[] }
+interface StreamRecovery extends RecoveredInstallation, DriverContext {
+  /** The sources that this run has restored. */
+  restored: readonly string[]
+  /** For each server that this run has replayed, the command that restores all of it to the same state. */
+  commands: ReadonlyMap<string, string>
+}
 
 /** Returns the connection string of a source, or an empty string if this machine lacks its secret. */
 const findConnection = (config: Config, name: string): Promise<string> =>
@@ -94,17 +98,18 @@ export async function keepWalSource(job: StreamRecovery, source: string): Promis
 }
 
 /**
- * Lets a source that {@link followsItsDatabases} stream again, once all its databases are on one server. A server that
- * is not prepared for that gets warnings.
+ * Lets a source that {@link followsItsDatabases} stream again, once a database is back. Those that are back must be on
+ * one server. A server that is not prepared for streaming gets warnings.
  */
 export async function recoverWalSource(job: StreamRecovery, source: string): Promise<SourceOutcome> {
   const { recovered } = job
 
-  // The WAL of a server without the data would hide the end of the lost server's WAL.
+  // A database that still waits keeps the lost cluster's WAL, which is stored apart from that of the new one.
   const before = await loadWithDatabases(recovered, job.config)
-  const linked = listStreamedDatabases(before, source)
-  const waiting = linked.filter((name) => getSourceConfig(before, name).awaitingRecovery)
-  if (waiting.length > 0)
+  const { waiting = [], linked = [] } = Object.groupBy(listStreamedDatabases(before, source), (name) =>
+    getSourceConfig(before, name).awaitingRecovery ? 'waiting' : 'linked',
+  )
+  if (linked.length === 0)
     return leaveOff(job, source, `${formatShortList(waiting)} must be restored first`, 'then repeat this command')
   const connections = await Promise.all(linked.map((name) => findConnection(before, name)))
   const [server, ...others] = new Map(connections.map((connection) => [formatAddress(connection), connection])).values()
@@ -144,7 +149,12 @@ export async function recoverWalSource(job: StreamRecovery, source: string): Pro
     ),
     notes: [
       'next: prepare that server as docs/streaming.md says. holdfast doctor lists what is missing',
-      `databases and tables that the dumps exclude are only in its backups: holdfast restore ${source} --time TIME`,
+      `databases and tables that the dumps exclude are only in its backups: ${job.commands.get(source) ?? `holdfast restore ${source} --time TIME`}`,
+      ...(waiting.length > 0
+        ? [
+            `restore ${formatShortList(waiting)} within the pitrWindow of ${source}, after which the lost server's WAL is pruned`,
+          ]
+        : []),
     ],
   }
 }

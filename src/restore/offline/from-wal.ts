@@ -10,6 +10,7 @@ import {
   describeDefaultReplay,
   describeNewerWal,
   describeReplayOutcome,
+  findLastIntactMoment,
   type ReplayOutcome,
   type ReplayPlan,
 } from '../../contract/wal-recovery.ts'
@@ -191,7 +192,11 @@ export async function restoreFromWal<T>(
       const message = `Cannot recover ${source} from the WAL of ${plan.base.source}: ${error.message}`
       const next = `${error.next}. Or replace the target with the ID of an earlier dump${plan.dumpId ? `: ${plan.dumpId}` : ''}`
       if (target) throw amendError(error, { message, next })
-      result.warnings.push(...toWarnings('wal-missing', `${message}. A dump is restored, which lacks the later writes`))
+      const time = findLastIntactMoment(error)
+      const offer = time ? `. For the last intact moment, ${formatChoice({ time })}` : ''
+      result.warnings.push(
+        ...toWarnings('wal-missing', `${message}. A dump is restored, which lacks the later writes${offer}`),
+      )
     })
     if (!recovered) return result
 

@@ -4,11 +4,12 @@
  */
 import { getSourceConfig, listSourceRepositories } from '../../config/lookup.ts'
 import { readWithReplicaFallback } from '../../config/select-readable-replica.ts'
-import type { ReplayPlan } from '../../contract/wal-recovery.ts'
+import { findLastIntactMoment, type ReplayPlan } from '../../contract/wal-recovery.ts'
 import { errors, FALLBACK_ERROR_CODES, ignoreErrorCodes } from '../../core/errors.ts'
 import { createOmissions } from '../../core/points/omissions.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
+import { roundUpToMillisecond } from '../../core/time/round-up.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
 import { getTraits, loadDriver } from '../../drivers/registry.ts'
@@ -84,7 +85,9 @@ export function replayServer(job: ReplayJob, plan: ReplayPlan): Promise<Replayed
       base.artifacts,
       request,
     )
-    const times = [stoppedAt?.time, base.manifest.createdAt].map((time) => Date.parse(time ?? '') || 0)
+    const times = [stoppedAt?.time && roundUpToMillisecond(stoppedAt.time), base.manifest.createdAt].map(
+      (time) => Date.parse(time ?? '') || 0,
+    )
     const endedAt = stoppedEarly && new Date(Math.max(...times)).toISOString()
     const skipped = stoppedEarly === 'clock-jump' ? warnings?.filter(({ id }) => id === 'wal-missing') : undefined
     return { connection: target.connection, base, endedAt, endsAtDrop: stoppedEarly === 'drop', skipped }
@@ -108,7 +111,8 @@ export async function withBaseBackup<T extends object>(
   const { found, failures } = await tryRepositories([...new Set([first, ...copies])], replayFrom, ({ code }) =>
     FALLBACK_ERROR_CODES.includes(code),
   )
-  if (!found) throw failures[0]?.error
+  // A copy of the base backup that has led up to damaged WAL tells more than an unusable one.
+  if (!found) throw (failures.find(({ error }) => findLastIntactMoment(error)) ?? failures[0])?.error
   return found
 }
 
@@ -215,8 +219,14 @@ export async function dumpDatabase(
   })
 }
 
-/** WAL that ends early still leads to the requested time, if the server is known to have been idle until then. */
-function findDataTime({ endedAt, endsAtDrop, skipped }: ReplayedServer, { stopTime, completeAt }: ReplayPlan): string {
+/**
+ * Returns the time (ISO 8601) up to which a replayed server has every write. WAL that ends early still leads to the
+ * requested time, if the server is known to have been idle until then.
+ */
+export function findDataTime(
+  { endedAt, endsAtDrop, skipped }: ReplayedServer,
+  { stopTime, completeAt }: ReplayPlan,
+): string {
   const known = [endedAt ?? stopTime, ...(completeAt && !endsAtDrop && !skipped ? [completeAt] : [])].map(Date.parse)
   return new Date(Math.min(Date.parse(stopTime), Math.max(...known))).toISOString()
 }

@@ -21,7 +21,7 @@ import {
   listSystemIds,
   selectClusterFiles,
 } from '../../../repository/wal/clusters.ts'
-import { fetchWal } from '../../../repository/wal/fetch.ts'
+import { fetchWal, openIntactPieces } from '../../../repository/wal/fetch.ts'
 import {
   type FetchableWalArchive,
   findWalRecord,
@@ -68,6 +68,7 @@ export function openPushedArchive(
     archive: async (id = systemId) =>
       readPostgresArchive(await open(), selectClusterFiles(await listIdentifiedWalFiles(await open()), id)),
     hasWal: async (wal) => (await findClusterWalRecord(await open(), wal, systemId)) !== undefined,
+    openIntactStart: async (wal) => openIntactPieces(await open(), wal, systemId),
     async archiveGet(wal, to) {
       const { found } = await readWalWithFallback(await open(), (replica) =>
         fetchWal(replica, qualifyWalName(wal, systemId), to),
