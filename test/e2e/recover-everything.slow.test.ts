@@ -2,7 +2,7 @@
  * Tests `recover` with databases that have no dump, with damaged WAL, and with a database that fails. The tests build on
  * each other.
  */
-import { readdir, readFile, rm, writeFile } from 'node:fs/promises'
+import { readdir, readFile, rename, rm, writeFile } from 'node:fs/promises'
 import { basename, dirname, join } from 'node:path'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished } from 'vitest'
 import { parse } from 'yaml'
@@ -125,6 +125,15 @@ describe('with a damaged piece of WAL', { timeout: 400_000 }, () => {
   })
 })
 
+it('recover finds the databases although their inventory is lost', { timeout: 400_000 }, async () => {
+  await rename(join(repository, INVENTORIES_ROOT), at('inventories'))
+  onTestFinished(() => rename(at('inventories'), join(repository, INVENTORIES_ROOT)))
+  const server = await startEmptyServer()
+  const { text } = await recover('unlisted', server)
+  expect(await listAllIds(server), text).toEqual(DATABASES.map(() => [1, 2, 3, 4]))
+  expect(await readFile(at('unlisted', 'holdfast.yaml'), 'utf8'), text).not.toContain('awaitingRecovery')
+})
+
 describe('recover', { timeout: 400_000 }, () => {
   let server: Cluster
   let printedTime: string
@@ -162,6 +171,11 @@ describe('recover', { timeout: 400_000 }, () => {
     const later = await cli('restore', SOURCE, '--time', new Date(Date.parse(printedTime) + 1).toISOString())
     expect(later.text).toContain(`--time ${printedTime}`)
     expect(later.text).not.toContain('end-of-log')
+  })
+
+  it('advises a backup that leaves out the databases that still wait', async () => {
+    const { code, text } = await cli('backup', '--all')
+    expect([code, text]).toEqual([3, expect.stringMatching(/young-one:\n.*orders: not backed up/s)])
   })
 
   it('offers the last intact moment in the workflow of a restore', async () => {

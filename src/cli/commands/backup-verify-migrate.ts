@@ -108,17 +108,21 @@ async function runBackup(
 }
 
 /**
- * Backs up every source, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user
+ * Backs up every source that does not await its recovery, and returns the exit code of the first failure. Stops if Temporal is unreachable or the user
  * presses Ctrl-C.
  */
 async function backUpAllSources(context: CommandContext, options: OptionValues): Promise<number> {
   const config = await loadCommandConfig(context)
   const { isDropped, requireInventories } = await import('../../config/discovery/server-sources.ts')
   requireInventories(config)
-  const sources = Object.keys(config.sources).filter((source) => !isDropped(config, source))
-  if (sources.length === 0)
+  const all = Object.keys(config.sources).filter((source) => !isDropped(config, source))
+  if (all.length === 0)
     throw errors.notFound('The configuration has no source', { next: 'add one to sources in holdfast.yaml' })
-  validateWorkflowInput('backup', { ...options, source: sources[0] })
+  validateWorkflowInput('backup', { ...options, source: all[0] })
+
+  // The backup of a source without its data would become its newest recovery point.
+  const waiting = all.filter((source) => config.sources[source]?.awaitingRecovery)
+  const sources = all.filter((source) => !waiting.includes(source))
   const backups: WorkflowResult<'backup'>[] = []
   const failed: (Failure & { source: string })[] = []
   for (const source of sources) {
@@ -133,7 +137,7 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
   }
   const degraded = backups.filter(({ outcome }) => outcome === 'degraded').map(({ source }) => source)
   const remark = degraded.length > 0 ? `; degraded: ${formatTruncatedList(degraded, ', ')}` : ''
-  context.output.result({ backups, failed }, [
+  context.output.result({ backups, failed, ...(waiting.length > 0 && { waiting }) }, [
     ...backups.flatMap((backup) => [
       `${backup.source}:`,
       ...formatWorkflowResult('backup', backup).map((line) => line && `  ${line}`),
@@ -142,9 +146,10 @@ async function backUpAllSources(context: CommandContext, options: OptionValues):
       `${source}: FAILED: ${code}: ${message}`,
       `  next: ${next}`,
     ]),
-    `Backed up ${backups.length} of ${plural(sources.length, 'source')}${remark}`,
+    ...waiting.map((source) => `${source}: not backed up until you remove awaitingRecovery from its configuration`),
+    `Backed up ${backups.length} of ${plural(all.length, 'source')}${remark}`,
   ])
-  return failed[0]?.exitCode ?? EXIT.ok
+  return failed[0]?.exitCode ?? (waiting.length > 0 ? EXIT.degraded : EXIT.ok)
 }
 
 function formatBackupSetResult({ id, members, warnings }: BackupSetResult): string[] {

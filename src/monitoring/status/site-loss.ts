@@ -95,7 +95,9 @@ function listUsablePoints(
   source: string,
   repository: string,
 ): PointSummary[] {
-  const points = (listing.byRepository.get(repository) ?? []).filter((point) => point.source === source && !point.missingParent)
+  const points = (listing.byRepository.get(repository) ?? []).filter(
+    (point) => point.source === source && !point.missingParent,
+  )
   const failed = findUnclearedFailures(points)
   // The manifest of a pgBackRest backup does not show that the backup still exists.
   const exists = (point: PointSummary) =>

@@ -19,7 +19,7 @@ import type { RecoveryState } from './recovery-state.ts'
 export const listServerSources = ({ serverSources }: Config, walSource: string): string[] =>
   [...(serverSources ?? [])].flatMap(([name, { settings }]) => (settings.walSource === walSource ? name : []))
 
-/** Returns the databases of a server that have a source. One whose drop was accepted has none. */
+/** Returns the databases of a server that have a source. An accepted drop ends a source. */
 async function listKnownDatabases(config: Config, walSource: string): Promise<string[]> {
   const listed = listServerSources(config, walSource)
     .flatMap((name) => config.serverSources?.get(name)?.inventory?.databases ?? [])
@@ -33,7 +33,7 @@ async function listKnownDatabases(config: Config, walSource: string): Promise<st
 }
 
 /**
- * Gives a source to each further database of a replayed server that discovery would take. Changes no file.
+ * Adds a source for each further database of a replayed server that discovery would select. Changes no file.
  *
  * @param planned - The names of the databases that this run recovers from the same server.
  * @returns The new entries by server source, the configuration with their sources, and a note that names the remaining

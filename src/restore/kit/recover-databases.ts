@@ -59,7 +59,7 @@ export async function awaitDatabases(recovered: RecoveredConfig, config: Config)
   }
 }
 
-/** Returns the configuration with the databases of the inventories, and with those that earlier runs have found. */
+/** Returns the configuration with the databases of the inventories, and the databases that earlier runs have found. */
 export async function prepareDatabases(recovered: RecoveredConfig, asOf?: string): Promise<Config> {
   const { found } = await readRecoveryState(recovered)
   const config = addDatabases(await loadInventories(await recovered.load(), { asOf }), found)

@@ -7,7 +7,7 @@ import {
   type ReplayPlan,
   type RoutePlan,
 } from '../../contract/wal-recovery.ts'
-import { amendError, errors, HoldfastError, hasErrorCode } from '../../core/errors.ts'
+import { amendError, errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { parseShrinkThreshold } from '../../core/retention/shrink.ts'
 import { describeTableLoss, selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
@@ -104,7 +104,7 @@ export interface DatabaseSearch {
 export interface RecoveredDatabases {
   recovered: Map<string, RecoveredPoint>
   failures: Map<string, HoldfastError>
-  /** The planned databases, and those that a search has found. */
+  /** The planned databases, and the databases that a search has found. */
   sources: WalSource[]
   /** The searches that have failed. */
   warnings: Warning[]
@@ -183,8 +183,8 @@ async function replayAll(
     onProgress: ({ phase }: { phase: string }) => job.onProgress({ phase: `${source}: ${phase}` }),
   })
   const toFailure = (error: unknown): HoldfastError => {
-    if (!(error instanceof HoldfastError) || job.signal.aborted) throw error
-    return error
+    if (job.signal.aborted) throw error
+    return error instanceof HoldfastError ? error : errors.unexpected(messageOf(error), { cause: error })
   }
   const warnOfSearch = ({ replay }: DatabaseSearch, error: HoldfastError) => {
     const { message, next } = adviseAlternatives(error, [])

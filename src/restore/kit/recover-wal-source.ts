@@ -98,13 +98,13 @@ export async function keepWalSource(job: StreamRecovery, source: string): Promis
 }
 
 /**
- * Lets a source that {@link followsItsDatabases} stream again, once a database is back. Those that are back must be on
+ * Lets a source that {@link followsItsDatabases} stream again, once a database is back. The restored databases must be on
  * one server. A server that is not prepared for streaming gets warnings.
  */
 export async function recoverWalSource(job: StreamRecovery, source: string): Promise<SourceOutcome> {
   const { recovered } = job
 
-  // A database that still waits keeps the lost cluster's WAL, which is stored apart from that of the new one.
+  // The WAL of each cluster is stored separately, so a database that still waits can be recovered later.
   const before = await loadWithDatabases(recovered, job.config)
   const { waiting = [], linked = [] } = Object.groupBy(listStreamedDatabases(before, source), (name) =>
     getSourceConfig(before, name).awaitingRecovery ? 'waiting' : 'linked',

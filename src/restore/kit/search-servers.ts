@@ -1,4 +1,4 @@
-/** Decides which servers `recover` searches for databases without a source, and records what it finds. */
+/** Decides which servers `recover` searches for databases without a source, and records the results. */
 import { viewConfigAsOf } from '../../config/as-of.ts'
 import { listWrittenSources } from '../../config/discovery/server-sources.ts'
 import { getSourceConfig } from '../../config/lookup.ts'
@@ -26,7 +26,7 @@ export interface RecoveryPlan {
   servers: PlannedServer[]
 }
 
-/** What the searches have found so far. */
+/** The results of the searches so far. */
 interface SearchResults {
   /** The configuration and the targets, with the databases of `found`. */
   config: Config
