@@ -35,7 +35,6 @@ const listAllIds = (server: Cluster) => Promise.all(DATABASES.map((name) => list
 
 async function run(...args: string[]) {
   const { code, stdout, stderr } = await holdfast(args)
-  if (process.env['SHOW']) console.log(args.join(' '), code, stdout + stderr)
   return { code, stdout, text: stdout + stderr }
 }
 
@@ -144,6 +143,7 @@ describe('recover', { timeout: 400_000 }, () => {
     await server.query('create database orders')
     await server.query('create table obstacle ()', 'orders')
     const { text } = await recover('new', server, '--to', 'undumped=skip')
+    for (const [grant] of text.matchAll(/grant [^;\n]+ to backup/g)) await server.query(grant)
     printedTime = /restored the state of (\S+)/.exec(text)?.[1] ?? ''
     expect.soft(await listAllIds(server), text).toEqual([undefined, undefined, [1, 2, 3, 4]])
     expect.soft(text).toMatch(/orders: FAILED.*\n +next: /)
@@ -160,7 +160,9 @@ describe('recover', { timeout: 400_000 }, () => {
     const up = await startServer(['--config', at('new', 'holdfast.yaml'), 'up', '--port', String(await freePort())])
     cleanup.add(() => up.stop('SIGTERM'))
     await cli('take-over', '--here')
-    await expect.poll(async () => (await cli('backup', SOURCE)).code, { timeout: 120_000 }).toBeOneOf([0, 3])
+    await expect
+      .poll(async () => (await cli('backup', SOURCE)).code, { timeout: 60_000, interval: 1_000 })
+      .toBeOneOf([0, 3])
 
     const { code, stdout, text } = await cli('restore', SOURCE, '--json', '--time', printedTime)
     expect(code, text).toBe(0)

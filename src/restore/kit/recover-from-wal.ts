@@ -17,7 +17,7 @@ import type { Warning } from '../../core/warnings.ts'
 import { checkSize } from '../../drivers/check-size.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { readHistory } from '../../history/read-history.ts'
-import { isOfCluster } from '../../history/recovery-history.ts'
+import { isOfCluster, type RecoveryHistory } from '../../history/recovery-history.ts'
 import { createWalInspector } from '../../history/recovery-windows.ts'
 import { findClusterChange } from '../../history/choose-route.ts'
 import { type RecoveredPoint, saveDatabase, withReplayJob } from '../offline/from-wal.ts'
@@ -39,18 +39,25 @@ import type { PlannedSource } from './recover-source.ts'
  *
  * @param startedAt - As in `RecoveryState`.
  */
-export function createWalPlanner(context: WalRecoveryContext, time: string | undefined, startedAt: string) {
+export function createWalPlanner(context: WalRecoveryContext, time: string | undefined, startedAt?: string) {
   const inspectWal = createWalInspector(context)
   const planRoute = createRoutePlanner(context)
   const moment = { time: time ?? new Date().toISOString(), isLastCommit: time === undefined }
 
-  /** Plans the replay of a whole server. The server that has replaced it may already have backups of its own. */
-  async function planServer(walSource: string): Promise<RoutePlan> {
-    const history = await readHistory(context, walSource, { inspectWal })
+  /** Omits the WAL of the new server, which streams while some databases still wait, and may have their names. */
+  async function readLostHistory(source: string): Promise<RecoveryHistory> {
+    const history = await readHistory(context, source, { inspectWal })
+    if (startedAt === undefined) return history
     const earlier = history.bases.filter(({ completedAt }) => Date.parse(completedAt) < Date.parse(startedAt))
     const windows = history.windows.filter(({ systemId }) => earlier.some((base) => isOfCluster(base, systemId)))
-    return planRoute({ ...history, walSource, points: [], windows }, moment).catch(adviseWithoutTimeline(walSource, moment.time))
+    return { ...history, windows }
   }
+
+  /** Plans the replay of a whole server. */
+  const planServer = async (walSource: string): Promise<RoutePlan> =>
+    planRoute({ ...(await readLostHistory(walSource)), walSource, points: [] }, moment).catch(
+      adviseWithoutTimeline(walSource, moment.time),
+    )
 
   /** @throws TARGET_AMBIGUOUS if no time is given and the database exists in a new cluster. */
   async function planSource(source: string): Promise<RoutePlan> {
@@ -58,7 +65,7 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
     if (walSource === undefined) return { warnings: await warnIfUnlinked(context, source) }
 
     // Without a dump, only a replay can tell whether the database existed.
-    const history = await readHistory(context, source, { inspectWal })
+    const history = await readLostHistory(source)
     if (history.points.length === 0) {
       const { replay, ...route } = await planServer(walSource)
       return {

@@ -11,8 +11,8 @@ import type { RecoveredConfig } from './unpack.ts'
 
 /** The state of all runs of `recover` in one folder. */
 export interface RecoveryState {
-  /** The time (ISO 8601) of the first run that has restored anything. A cluster that is younger is not the lost one. */
-  startedAt: string
+  /** The time (ISO 8601) at which a run first began to restore. A cluster without an earlier backup is the new server. */
+  startedAt?: string
   /** The databases that a replay has found beyond the inventory, for each server source that was searched. */
   found: Record<string, InventoryEntry[]>
 }
@@ -22,9 +22,9 @@ const getPath = ({ file }: RecoveredConfig): string => join(dirname(file), '.rec
 /** Returns the saved state, or the state of a first run. */
 export async function readRecoveryState(recovered: RecoveredConfig): Promise<RecoveryState> {
   const text = await readFile(getPath(recovered), 'utf8').catch(ignoreErrno('ENOENT'))
-  return text === undefined ? { startedAt: new Date().toISOString(), found: {} } : JSON.parse(text)
+  return text === undefined ? { found: {} } : JSON.parse(text)
 }
 
 /** Replaces the saved state atomically. */
 export const saveRecoveryState = (recovered: RecoveredConfig, state: RecoveryState): Promise<void> =>
-  writeDurably(getPath(recovered), JSON.stringify(state))
+  writeDurably(getPath(recovered), JSON.stringify({ startedAt: new Date().toISOString(), ...state }))

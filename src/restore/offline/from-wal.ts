@@ -198,7 +198,8 @@ export async function restoreFromWal<T>(
         ...toWarnings('wal-missing', `${message}. A dump is restored, which lacks the later writes${offer}`),
       )
     })
-    if (!recovered) return result
+    // The note about the default says that no dump is restored.
+    if (!recovered) return { ...result, notes: [] }
 
     await removeServer(job, plan)
     const restored = await restore(recovered.point)
