@@ -68,6 +68,7 @@ export function failoverGroupFakes(plan: Partial<FailoverPlan> = {}, own: Fakes 
     rejoinStandby: async () => ({}),
     liftSynchronous: async () => ({}),
     recordEvidence: async () => undefined,
+    recordLostWrites: async () => [],
     openToClients: async () => undefined,
     awaitStreaming: async () => ({ streaming: true, slot: 'slot' }),
     diagnoseStreaming: async () => ({}),
