@@ -66,7 +66,8 @@ export function describeReplayOutcome(
 
   // The replay has its own warning if it stopped before commits that the WAL has.
   if (!endsAtDrop && !shortfall && warnings.some(({ id }) => id === 'wal-missing')) return { note, warnings }
-  const loss = `Any writes of the following ${formatTimeSpan(dataTime, time)} are missing`
+  const period = Date.parse(time) - Date.parse(dataTime) < 1000 ? 'second' : formatTimeSpan(dataTime, time)
+  const loss = `Any writes of the following ${period} are missing`
   const own: Warning = endsAtDrop
     ? { id: 'point-choice', message: `${source} had been dropped by ${time}` }
     : {

@@ -81,8 +81,9 @@ export function requireOneHistory(intervals: readonly LostInterval[], time: stri
 
 /** Returns a warning if the old primary may have committed writes up to `time` (ISO 8601) that a recovery then lacks. */
 export function warnOfLostWrites(intervals: readonly LostInterval[], time: string): Warning[] {
-  const { recorded } = intervals.findLast((one) => isBetween(time, one.recorded?.from, one.recorded?.to)) ?? {}
-  if (!recorded) return []
+  const { recorded, stored } = intervals.findLast((one) => isBetween(time, one.recorded?.from, one.recorded?.to)) ?? {}
+  // A failover knows only the last commit that has survived. The stored WAL shows the first that has not.
+  if (!recorded || Date.parse(time) < Date.parse(stored?.from ?? '')) return []
   const lacks = recorded.rebuild?.transactions ? 'lacks the' : 'may lack'
   return toWarnings(
     'lost-writes',

@@ -128,11 +128,18 @@ async function selectInRepository(
       point === nearest.point ? undefined : `${nearest.point.id} is newer, but was not used: ${failure}`,
     ),
     ...listPointWarnings(point, points),
-    ...(target.time && !target.timeline ? warnOfLostWrites(listLostIntervals(points), target.time) : []),
+    ...(target.time && !target.timeline ? await warnIfDiscarded(wal, points, target.time) : []),
     ...warnIfUntrusted(problems, repository),
     ...checkNewerPoints(problems, point.id),
   ]
   return { id: point.id, timeline, warnings }
+}
+
+/** Reads the archive only if the record of a failover says that writes up to `time` may be lost. */
+async function warnIfDiscarded({ window }: WalReader, points: PointSummary[], time: string): Promise<Warning[]> {
+  if (warnOfLostWrites(listLostIntervals(points), time).length === 0) return []
+  const found = await window?.().catch(() => undefined)
+  return warnOfLostWrites(listLostIntervals(points, found?.windows), time)
 }
 
 /**

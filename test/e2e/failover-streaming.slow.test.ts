@@ -227,6 +227,9 @@ test('the old primary is cloned if the archive lacks that WAL too', { timeout: 6
 
 const listIds = (site: Pick<PairSite, 'query'>) => site.query('select id from writes order by id')
 
+/** A moment after the second row of `crashWithLaggingStandby`. */
+let amongLost: string
+
 /**
  * Stops the WAL receiver of the standby, and commits three rows in two segments. Crashes the primary once it has stored
  * them, and recycled the first.
@@ -235,8 +238,12 @@ async function crashWithLaggingStandby(primary: PairSite, standby: PairSite) {
   await standby.query(`alter system set primary_conninfo = 'host=127.0.0.9 port=1'`)
   await standby.query('select pg_reload_conf()')
   await expect.poll(() => standby.query('select from pg_stat_wal_receiver'), POLL).toEqual([])
-  for (const sql of ['', 'select pg_switch_wal()', ''])
-    await primary.query(`insert into writes select max(id) + 1 from writes; ${sql}`)
+  const insert = 'insert into writes select max(id) + 1 from writes'
+  await primary.query(insert)
+  await primary.query(`${insert}; select pg_switch_wal()`)
+  const [moment] = await primary.query(`select pg_sleep(0.005), to_json(clock_timestamp()) #>> '{}' as now`)
+  amongLost = String(moment?.['now'])
+  await primary.query(insert)
   const [row] = await primary.query('select pg_current_wal_flush_lsn() as lsn')
   const isStored = `select from pg_stat_replication where write_lsn >= '${row?.['lsn']}'`
   await expect.poll(() => primary.query(isStored), POLL).toHaveLength(1)
@@ -259,7 +266,6 @@ test('a standby that was cut off gets the missing commits from the archive', { t
   expect(await rebuildStandby(east, west)).toMatchObject({ method: 'rewind' })
 })
 
-let amongLost: string
 let beforeFork: { time: string; xid: string; ids: object[] }
 
 test('a failover goes on if the archive cannot be read, and says how to recover its commits', {
@@ -272,7 +278,6 @@ test('a failover goes on if the archive cannot be read, and says how to recover 
   beforeFork = { ids: await listIds(east), time: new Date().toISOString(), xid: String(row?.['xid']) }
   await expect.poll(() => listIds(west), POLL).toEqual(beforeFork.ids)
   const ids = await crashWithLaggingStandby(east, west)
-  amongLost = new Date().toISOString()
   const { identityFile = '' } = stack.config.encryption
   await rename(identityFile, `${identityFile}.away`)
   const handle = await startFailover({ mode: 'unplanned', acceptLoss: true })
@@ -309,7 +314,7 @@ test('a database of the group can be restored to a time among the lost writes', 
   expect(code).toBe('TARGET_AMBIGUOUS')
   const [surviving = '', discarded = ''] = next.match(/timeline=\d+/g) ?? []
   expect(await restoreIds(...restore, '--target', surviving)).toEqual(beforeFork.ids)
-  expect(await restoreIds(...restore, '--target', discarded)).toHaveLength(beforeFork.ids.length + 3)
+  expect(await restoreIds(...restore, '--target', discarded)).toHaveLength(beforeFork.ids.length + 2)
   expect((await holdfast(cli('status'))).stdout).toMatch(
     /^LOST WRITES of shop: A failover .* The stored WAL has 3 commits.* holdfast standby rebuild shop$/m,
   )
