@@ -128,7 +128,7 @@ async function selectInRepository(
       point === nearest.point ? undefined : `${nearest.point.id} is newer, but was not used: ${failure}`,
     ),
     ...listPointWarnings(point, points),
-    ...(target.time && !target.timeline ? await warnIfDiscarded(wal, points, target.time) : []),
+    ...(target.time && !target.timeline ? await warnIfDiscarded(wal, { points, manifests }, target.time) : []),
     ...warnIfUntrusted(problems, repository),
     ...checkNewerPoints(problems, point.id),
   ]
@@ -136,9 +136,14 @@ async function selectInRepository(
 }
 
 /** Reads the archive only if the record of a failover says that writes up to `time` may be lost. */
-async function warnIfDiscarded({ window }: WalReader, points: PointSummary[], time: string): Promise<Warning[]> {
+async function warnIfDiscarded(
+  { window }: WalReader,
+  { points, manifests }: { points: PointSummary[]; manifests: Manifest[] },
+  time: string,
+): Promise<Warning[]> {
   if (warnOfLostWrites(listLostIntervals(points), time).length === 0) return []
-  const found = await window?.().catch(() => undefined)
+  const bases = manifests.map((manifest) => ({ label: manifest.reference?.label, readManifest: async () => manifest }))
+  const found = await window?.(async () => bases).catch(() => undefined)
   return warnOfLostWrites(listLostIntervals(points, found?.windows), time)
 }
 

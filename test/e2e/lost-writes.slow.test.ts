@@ -117,7 +117,10 @@ describe('after a failover that Holdfast did not run', { timeout: 300_000 }, () 
   it('recover names a time that it accepts', async () => {
     const refused = await recover('--time', amongLost)
     const [, time = refused.text] = /without these writes, use --time (\S+)/.exec(refused.text) ?? []
-    expect(await recover('--time', time)).toMatchObject({ ids: [1], text: expect.not.stringMatching(/lack|FAILED/) })
+    expect(await recover('--time', time)).toMatchObject({
+      ids: [1],
+      text: expect.not.stringMatching(/missing|discarded|FAILED/),
+    })
   })
 })
 

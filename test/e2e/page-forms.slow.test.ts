@@ -313,8 +313,10 @@ describe('with a real source', () => {
     expect(await tab.locator('tbody td:first-child').allInnerTexts()).toEqual(expect.arrayContaining(names))
     expect(await tab.locator('tbody').textContent()).not.toContain('Drill')
     for (const path of ['/reports', '/audit']) {
-      await tab.goto(path)
-      for (const name of names) await see(name)
+      const texts = await Array.fromAsync([1, 2], (page) =>
+        tab.goto(`${path}?page=${page}`).then(() => tab.textContent('main')),
+      )
+      for (const name of names) expect(texts.join(), path).toContain(name)
     }
   })
 

@@ -131,17 +131,25 @@ export async function compareServers(
 
   // An edit of a row that existed before the mistake explains only the listed column.
   const listed = conflicts.flatMap(({ table, rows }) =>
-    rows.map(([key = '', reason, column, before]) => ({
+    rows.map(([key = '', reason, column, before, , live]) => ({
       table: table.slice(schema.length + 1),
       identity: table.endsWith('.votes') ? key : String(Math.abs(Number.parseInt(key, 10))),
       column: reason === CONFLICTS.edited && before !== '(no row)' ? column : undefined,
+      values: column === '(all)' ? live?.split(', ') : undefined,
     })),
   )
-  const counters = listed.flatMap(({ table, identity }) => {
+  const counters = listed.flatMap(({ table, identity, values = [] }) => {
     if (table !== 'posts') return []
+
+    // The application may have deleted the post after the repair.
     const live = repaired.get('posts')?.find((row) => identify(table, row) === identity)
     const [user, topic] = [ROWS, TOPICS].map((count) => ((Number(identity) - 1) % count) + 1)
-    return [`users ${user}`, `users ${live?.['user_id']}`, `topics ${topic}`, `topics ${live?.['topic_id']}`]
+    return [
+      `users ${user}`,
+      `users ${live?.['user_id'] ?? values[1]}`,
+      `topics ${topic}`,
+      `topics ${live?.['topic_id'] ?? values[3]}`,
+    ]
   })
 
   return Object.groupBy(differences, ({ table, identity, repaired: [own], expected: [other] }) => {
