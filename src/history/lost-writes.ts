@@ -61,22 +61,32 @@ const isBetween = (time: string, from = '', to = ''): boolean =>
   Date.parse(from) <= Date.parse(time) && Date.parse(time) <= Date.parse(to)
 
 /**
- * Requires a choice between the two histories, if the stored WAL has discarded commits up to `time` (ISO 8601).
+ * Requires a choice between the two histories, if the source had discarded commits at `time` (ISO 8601), and the stored
+ * WAL has them. The source had them until the first commit of the next timeline.
  *
- * @throws TARGET_AMBIGUOUS in that case. Its details have the `timelines`, and `forkTime`, the last moment of both.
+ * @throws TARGET_AMBIGUOUS in that case. Its details have the `timelines`.
  */
 export function requireOneHistory(intervals: readonly LostInterval[], time: string): void {
-  const { timeline, stored, to } = intervals.findLast((one) => isBetween(time, one.stored?.from, one.to)) ?? {}
+  const includesTime = ({ stored, to }: LostInterval) =>
+    isBetween(time, stored?.from, Date.parse(time) < Date.parse(stored?.resumedAt ?? '') ? time : to)
+  const { timeline, stored, to } = intervals.findLast(includesTime) ?? {}
   if (!stored?.from) return
   const { successor, from } = stored
   throw errors.targetAmbiguous(
-    `${time} is among the writes that a failover or a restore discarded, from ${from} to ${to}, so it has two histories`,
+    `${time} has two histories, because a failover or a restore has discarded the writes from ${from} to ${to}`,
     {
       object: time,
       next: `add --target timeline=${successor} for the history that went on without these writes, or --target timeline=${timeline} to get them`,
-      details: { timelines: [timeline, successor], forkTime: new Date(Date.parse(from) - 2).toISOString() },
+      details: { timelines: [timeline, successor] },
     },
   )
+}
+
+/** Returns the last moment (ISO 8601) before the discarded commits of a timeline, if the stored WAL shows it. */
+export function findForkTime(intervals: readonly LostInterval[], timeline: number | undefined): string | undefined {
+  const from = intervals.findLast((interval) => interval.timeline === timeline)?.stored?.from
+  // The time of a commit is rounded up.
+  return from && new Date(Date.parse(from) - 2).toISOString()
 }
 
 /** Returns a warning if the old primary may have committed writes up to `time` (ISO 8601) that a recovery then lacks. */

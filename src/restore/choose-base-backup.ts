@@ -16,7 +16,7 @@ import type { Manifest, PointSummary } from '../core/records/schemas.ts'
 import { listPointWarnings, newestFirst } from '../core/points/selection-rules.ts'
 import { describeVerificationFailure } from '../core/points/verification-failures.ts'
 import { type Warning, toWarnings } from '../core/warnings.ts'
-import { listLostIntervals, warnOfLostWrites } from '../history/lost-writes.ts'
+import { listLostIntervals, requireOneHistory, warnOfLostWrites } from '../history/lost-writes.ts'
 import { parsePointKey } from '../repository/catalog/layout.ts'
 import { checkNewerPoints } from '../repository/catalog/newer-records.ts'
 import { type CatalogProblem, needsUpgrade } from '../repository/catalog/signed-records.ts'
@@ -128,23 +128,31 @@ async function selectInRepository(
       point === nearest.point ? undefined : `${nearest.point.id} is newer, but was not used: ${failure}`,
     ),
     ...listPointWarnings(point, points),
-    ...(target.time && !target.timeline ? await warnIfDiscarded(wal, { points, manifests }, target.time) : []),
+    ...(target.time && !target.timeline && !among
+      ? await checkLostWrites(wal, { points, manifests, timeline }, target.time)
+      : []),
     ...warnIfUntrusted(problems, repository),
     ...checkNewerPoints(problems, point.id),
   ]
   return { id: point.id, timeline, warnings }
 }
 
-/** Reads the archive only if the record of a failover says that writes up to `time` may be lost. */
-async function warnIfDiscarded(
+/**
+ * Returns the warning for a time among lost writes that the archive lacks. The planner knows only the upload times,
+ * which do not show a fork in a replica or in a copy of a repository.
+ *
+ * @throws TARGET_AMBIGUOUS if the archive has those writes.
+ */
+async function checkLostWrites(
   { window }: WalReader,
-  { points, manifests }: { points: PointSummary[]; manifests: Manifest[] },
+  { points, manifests, timeline }: { points: PointSummary[]; manifests: Manifest[]; timeline: number },
   time: string,
 ): Promise<Warning[]> {
-  if (warnOfLostWrites(listLostIntervals(points), time).length === 0) return []
   const bases = manifests.map((manifest) => ({ label: manifest.reference?.label, readManifest: async () => manifest }))
-  const found = await window?.(async () => bases).catch(() => undefined)
-  return warnOfLostWrites(listLostIntervals(points, found?.windows), time)
+  const found = timeline > 1 && (await window?.(async () => bases, { includeReplicas: true }).catch(() => undefined))
+  const intervals = listLostIntervals(points, found ? found.windows : [])
+  requireOneHistory(intervals, time)
+  return warnOfLostWrites(intervals, time)
 }
 
 /**

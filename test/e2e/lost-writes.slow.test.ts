@@ -21,6 +21,7 @@ const cleanup = createCleanup()
 let site: ContinuousInstallation
 let promoted: Cluster
 let amongLost: string
+let afterFailover: string
 let lostDump: string
 /** The folder of the first repository. */
 let own: string
@@ -85,7 +86,7 @@ beforeAll(async () => {
 
   await promoted.start()
   await promoted.query('select pg_promote()')
-  await insert(promoted, 10)
+  afterFailover = await insert(promoted, 10)
   await awaitStored(promoted)
 }, 600_000)
 afterAll(() => cleanup.end(), 180_000)
@@ -114,6 +115,13 @@ describe('after a failover that Holdfast did not run', { timeout: 300_000 }, () 
     expect(await restoreOn(2)).toEqual({ ids: [1], warnings: [] })
   })
 
+  it('a time after the first commit of the new primary needs no choice', async () => {
+    await insert(promoted, 11)
+    await awaitStored(promoted)
+    for (const source of [SOURCE, 'orders'])
+      expect(await restore(source, '--time', afterFailover)).toEqual({ ids: [1, 10], warnings: [] })
+  })
+
   it('recover names a time that it accepts', async () => {
     const refused = await recover('--time', amongLost)
     const [, time = refused.text] = /without these writes, use --time (\S+)/.exec(refused.text) ?? []
@@ -126,8 +134,6 @@ describe('after a failover that Holdfast did not run', { timeout: 300_000 }, () 
 
 describe('recover with a replica', { timeout: 300_000 }, () => {
   beforeAll(async () => {
-    await insert(promoted, 11)
-    await awaitStored(promoted)
     for (const source of [SOURCE, 'orders']) await site.cli('point', 'replicate', source, '--to', 'dr')
     await site.kill()
     await promoted.stop()
@@ -140,8 +146,13 @@ describe('recover with a replica', { timeout: 300_000 }, () => {
     expect(await recover()).toMatchObject({ ids: [1, 10, 11] })
   })
 
-  it('is not misled by an emptied repository, and says that the replica may end early', async () => {
+  it('does not follow the abandoned timeline to a time after the failover', async () => {
     await rm(join(own, 'holdfast'), { recursive: true })
+    expect(await recover('--time', afterFailover)).toMatchObject({ ids: [1, 10] })
+    expect((await recover('--time', amongLost)).text).toContain('has two histories')
+  })
+
+  it('is not misled by an emptied repository, and says that the replica may end early', async () => {
     expect(await recover()).toEqual({
       code: 3,
       ids: [1, 10, 11],

@@ -124,6 +124,20 @@ describe('with a damaged piece of WAL', { timeout: 400_000 }, () => {
   })
 })
 
+it('recover offers the last intact moment if the record of the last piece is empty', { timeout: 400_000 }, async () => {
+  const record = (await listFiles(WAL_ROOT)).findLast((file) => file.endsWith('.piece/wal.json')) ?? ''
+  const intact = await readFile(record)
+  const replace = (bytes: Buffer) => rm(record).then(() => writeFile(record, bytes))
+  await replace(Buffer.alloc(0))
+  onTestFinished(() => replace(intact))
+
+  const server = await startEmptyServer()
+  const { text } = await recover('unrecorded', server)
+  const offered = /last intact moment, add (--time \S+)/.exec(text)?.[1]?.split(' ') ?? []
+  const second = await recover('unrecorded', server, ...offered)
+  expect((await listIds(server.connection(), 'orders'))?.slice(0, 3), text + second.text).toEqual([1, 2, 3])
+})
+
 it('recover finds the databases although their inventory is lost', { timeout: 400_000 }, async () => {
   await rename(join(repository, INVENTORIES_ROOT), at('inventories'))
   onTestFinished(() => rename(at('inventories'), join(repository, INVENTORIES_ROOT)))

@@ -7,7 +7,7 @@
 import type { ForkMark, PointSummary, TimelinePosition, TimelineSighting } from '../records/schemas.ts'
 import { formatList } from '../format.ts'
 import { findReplacedPoints } from './repairs.ts'
-import { parseLsn } from '../wal/lsns.ts'
+import { parseLsn, type TimelineFork } from '../wal/lsns.ts'
 
 /** A timeline that is known only from the WAL archive no longer counts as current after this long without new WAL. */
 export const ARCHIVE_SILENCE_MS = 24 * 3_600_000
@@ -33,9 +33,13 @@ interface Branch extends Pick<TimelinePosition, 'timeline' | 'forks'> {
 export const isAbandonedPoint = ({ fork }: Pick<PointSummary, 'fork'>): boolean =>
   fork !== undefined && fork.state !== 'undecided'
 
+/** Ignores the order of properties, which differs between a parsed manifest and the canonical JSON of the index. */
+const getForksKey = (forks: readonly TimelineFork[]): string =>
+  forks.map((fork) => `${fork.timeline}@${fork.lsn}`).join()
+
 /** Returns a key that is equal for positions with the same system identifier, timeline and ancestry. */
 export const getBranchKey = ({ systemId, timeline, forks }: TimelinePosition): string =>
-  JSON.stringify([systemId, timeline, forks])
+  JSON.stringify([systemId, timeline, forks && getForksKey(forks)])
 
 /**
  * Returns the recovery points in the same order, with `fork` set on each point that is, or may be, outside the current
@@ -175,7 +179,7 @@ function compareWithBranch(
   const listStarts = (branch: Branch) =>
     (branch.forks ?? []).map((fork, index, all) => ({ fork, timeline: all[index + 1]?.timeline ?? branch.timeline }))
   const isNumberReused = listStarts(own).some((a) =>
-    listStarts(head).some((b) => a.timeline === b.timeline && JSON.stringify(a.fork) !== JSON.stringify(b.fork)),
+    listStarts(head).some((b) => a.timeline === b.timeline && getForksKey([a.fork]) !== getForksKey([b.fork])),
   )
   return forks && isNumberReused && own.lastSeenAt > head.firstSeenAt ? 'undecided' : 'abandoned'
 }
@@ -191,7 +195,7 @@ export function isInHistory(
       ? head.forks.length
       : head.forks.findIndex((f) => f.timeline === position.timeline)
   if (depth < 0) return false
-  if (position.forks && JSON.stringify(position.forks) !== JSON.stringify(head.forks.slice(0, depth))) return false
+  if (position.forks && getForksKey(position.forks) !== getForksKey(head.forks.slice(0, depth))) return false
   const end = head.forks[depth]
   return end === undefined || getRecordEnd(position.lsn) <= parseLsn(end.lsn)
 }

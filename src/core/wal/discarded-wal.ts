@@ -21,6 +21,8 @@ export interface DiscardedWal {
   /** The times (ISO 8601) of the first and the last of these commits. */
   from?: string
   to?: string
+  /** The time (ISO 8601) of the first commit of the newest timeline after the fork, if it has one. */
+  resumedAt?: string
 }
 
 /** Returns the fork, if the last range of a timeline goes beyond it. Only the WAL itself shows its commits. */

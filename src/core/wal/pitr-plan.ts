@@ -200,10 +200,14 @@ export function choosePitrBase(
     (goal.kind === 'time' || goal.kind === 'endOfLog') &&
     archive.histories[timeline]?.some((fork) => fork.timeline === own && parseLsn(window.to.lsn) <= parseLsn(fork.lsn))
   const candidates = found.filter((parent) => !found.some(({ timeline }) => isAncestorOf(parent, timeline)))
-  // A timeline that has not diverged from an earlier candidate at the target yields the same state.
+
+  // Timelines that have not diverged at the target yield the same state. For a time, the newest is kept, because a copy
+  // of the archive has later upload times, which make a time after a fork look like one before it.
+  const listPreferred = (index: number) =>
+    goal.kind === 'time' ? candidates.slice(index + 1) : candidates.slice(0, index)
   const [only, ...others] = candidates.filter(
     (branch, index) =>
-      !candidates.slice(0, index).some((earlier) => isBeforeFork(goal, earlier.timeline, branch.timeline, archive)),
+      !listPreferred(index).some(({ timeline }) => isBeforeFork(goal, branch.timeline, timeline, archive)),
   )
   if (!only) throw outOfRangeError(target, bases, archive, timelines)
   if (others.length > 0) throw ambiguousTargetError(target, [only, ...others])

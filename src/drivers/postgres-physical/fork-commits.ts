@@ -36,9 +36,16 @@ interface ForkReader {
   osUser?: string
 }
 
+/** A timeline of a cluster, and the timeline with which it is compared. */
+interface Branch {
+  systemId: string
+  timeline: number
+  newest: number
+}
+
 /**
- * Calls `plan`. If it finds several timelines for a time or a transaction ID, and the older ones have discarded no
- * commit up to that target, calls it again with a timeline.
+ * Calls `plan`. If it finds several timelines for a time or a transaction ID, calls it again with the newest, unless the
+ * target may be among the discarded commits of another.
  *
  * @throws The error of `plan`, also if the WAL at the fork cannot be read.
  */
@@ -66,11 +73,27 @@ async function selectTimeline(
 ): Promise<number | undefined> {
   const newest = successor ?? Math.max(...timelines)
   for (const timeline of timelines.filter((other) => other !== newest)) {
-    const position = await locateTarget(readCommits(reader, { systemId, timeline, newest }, MAX_SCANNED_BYTES), target)
+    const branch = { systemId, timeline, newest }
+    const position = await locateTarget(readCommits(reader, branch, MAX_SCANNED_BYTES), target)
+    if (position === 'discarded' && successor === undefined && (await isAfterSwitch(reader, branch, target))) continue
+
     // Without the WAL of the successor, its first commits could be missing.
     if (position === 'discarded' || (successor !== undefined && position !== 'shared')) return undefined
   }
   return Math.max(...timelines)
+}
+
+/** Returns true if the old timeline had no further commit at the target time, and the newest one already had its own. */
+async function isAfterSwitch(reader: ForkReader, branch: Branch, { time = '' }: RecoveryTargetSpec): Promise<boolean> {
+  const { isPartial, last } = await countCommits(reader, branch)
+  return !isPartial && Math.max(last + 1, await findResumption(reader, branch)) <= Date.parse(time)
+}
+
+/** Returns the time (epoch milliseconds) of the first commit that only the newest timeline has, or NaN. */
+async function findResumption(reader: ForkReader, { systemId, timeline, newest }: Branch): Promise<number> {
+  for await (const commit of readCommits(reader, { systemId, timeline: newest, newest: timeline }, MAX_COUNTED_BYTES))
+    if (commit !== 'unread' && !commit.isShared) return commit.at
+  return Number.NaN
 }
 
 /**
@@ -103,7 +126,7 @@ async function locateTarget(
  */
 async function* readCommits(
   { openArchive, osUser }: ForkReader,
-  { systemId, timeline, newest }: { systemId: string; timeline: number; newest: number },
+  { systemId, timeline, newest }: Branch,
   maxBytes: number,
 ): AsyncGenerator<(ScannedCommit & { isShared: boolean }) | 'unread'> {
   const archive = openArchive(systemId)
@@ -143,20 +166,38 @@ export async function addDiscardedCommits(reader: ForkReader, found: RecoveryWin
     const { systemId, timeline, to, discarded } = window
     if (!discarded) continue
     const key = [systemId, timeline, discarded.successor, discarded.forkLsn, to.lsn].join()
-    window.discarded = counted.get(key) ?? (await countCommits(reader, window, discarded).catch(() => discarded))
-    if (window.discarded.commits !== undefined) counted.set(key, window.discarded)
+    const known = counted.get(key) ?? discarded
+    window.discarded = await describeCommits(reader, window, known).catch(() => known)
+    counted.set(key, window.discarded)
   }
   return found
 }
 
-async function countCommits(
+/** Reads the facts that `known` lacks. The newest timeline may get its first commit at any time. */
+async function describeCommits(
   reader: ForkReader,
   { systemId = '', timeline, to }: RecoveryWindow,
-  discarded: DiscardedWal,
+  known: DiscardedWal,
 ): Promise<DiscardedWal> {
+  const branch = { systemId, timeline, newest: known.successor }
+  const described = { ...known }
+  if (known.commits === undefined) {
+    const { commits, first, last, isPartial } = await countCommits(reader, branch)
+    if (commits === 0) return isPartial ? known : { ...known, commits }
+    const end = isPartial ? Math.max(last, Date.parse(to.time)) : last
+    Object.assign(described, { commits, isPartial, from: toIso(first), to: toIso(end) })
+  }
+  if (!described.commits || described.resumedAt) return described
+  const resumedAt = await findResumption(reader, branch).catch(() => Number.NaN)
+  return Number.isNaN(resumedAt) ? described : { ...described, resumedAt: toIso(resumedAt) }
+}
+
+const toIso = (time: number): string => new Date(time).toISOString()
+
+/** Counts the discarded commits of a timeline. `first` and `last` are their times, in epoch milliseconds. */
+async function countCommits(reader: ForkReader, branch: Branch) {
   let [commits, first, last] = [0, Number.POSITIVE_INFINITY, 0]
   let isPartial = false
-  const branch = { systemId, timeline, newest: discarded.successor }
   for await (const commit of readCommits(reader, branch, MAX_COUNTED_BYTES))
     if (commit === 'unread') isPartial = true
     else if (!commit.isShared) {
@@ -164,8 +205,5 @@ async function countCommits(
       first = Math.min(first, commit.at)
       last = Math.max(last, commit.at)
     }
-  if (commits === 0) return isPartial ? discarded : { ...discarded, commits }
-
-  const end = isPartial ? Math.max(last, Date.parse(to.time)) : last
-  return { ...discarded, commits, isPartial, from: new Date(first).toISOString(), to: new Date(end).toISOString() }
+  return { commits, first, last, isPartial }
 }

@@ -4,6 +4,7 @@ import { join } from 'node:path'
 import { amendError, HoldfastError, hasErrorCode, isIntegrityError } from '../../core/errors.ts'
 import { roundUpToMillisecond } from '../../core/time/round-up.ts'
 import { parseLsn, segmentNumberAt } from '../../core/wal/lsns.ts'
+import { firstTimeAfter } from '../../core/wal/pitr-plan.ts'
 import type { ReplayStopTarget } from '../../driver-kit/job.ts'
 import { giveToPostgres } from '../../postgres/instance/isolated-instance.ts'
 import { parseRecord, parseTransactionRecord } from '../../postgres/replication/waldump.ts'
@@ -111,7 +112,9 @@ export async function addLastIntactMoment(error: unknown, wal: WalAfterBackup, {
     .finally(() => rm(dir, { recursive: true, force: true }))
   if (!found?.damage || newest === '' || isTargetReached()) return error
 
+  // A restore refuses a time in the second in which its backup ended.
   const lastIntactAt = roundUpToMillisecond(newest)
+  if (lastIntactAt < firstTimeAfter(wal.base.stoppedAt)) return error
   return amendError(error, {
     message: `the WAL is damaged after ${lastIntactAt}: ${found.damage.message}`,
     next: `for the last intact moment, restore with --time ${lastIntactAt}`,

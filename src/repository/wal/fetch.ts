@@ -9,13 +9,13 @@ import { blake3 } from '@napi-rs/blake-hash'
 import { hasErrnoCode, errors, HoldfastError, messageOf } from '../../core/errors.ts'
 import { processExists } from '../../util/process/procfs.ts'
 import { createArtifactSource, DOWNLOAD_CONCURRENCY } from '../stream/artifact-source.ts'
+import { readWalWithFallback } from '../try-repositories.ts'
 import { hasObjects } from '../stores/store.ts'
 import { findClusterWalRecord, findOnlyCluster, listIdentifiedWalFiles } from './clusters.ts'
 import {
   archivePrefix,
   parsePieceName,
   parseWalName,
-  readValidWalRecord,
   readWalRecord,
   tryWalCopies,
   type ReadableWalArchive,
@@ -23,7 +23,7 @@ import {
   type FetchableWalArchive,
 } from './layout.ts'
 import { findWalDamage } from './lost-files.ts'
-import { listPieceChain, readPieceChain } from './pieces.ts'
+import { listPieceChain, readPieceChain, readPieceRecord } from './pieces.ts'
 import { forEachConcurrently } from '../../util/concurrency/parallel.ts'
 import { ifMissing } from '../../util/filesystem/missing-files.ts'
 import { digestOfFile } from '../../util/filesystem/digest.ts'
@@ -72,17 +72,16 @@ export async function fetchWal(
 }
 
 /**
- * Finds the pieces of a segment that precede the first damaged one.
+ * Finds the pieces of a segment that precede the first one without an intact copy.
  *
  * @returns Their length in bytes, and a function that joins them like {@link fetchWal}. Undefined if there are none.
  */
 export async function openIntactPieces(archive: FetchableWalArchive, segment: string, systemId: string | undefined) {
   const parts: FilePart[] = []
-  const withoutReplicas = { ...archive, replicas: undefined }
   let bytes = 0
   for (const { name, from, to } of await listPieceChain(archive, segment, systemId)) {
-    if (await findWalDamage(withoutReplicas, name)) break
-    parts.push({ from, record: await readValidWalRecord(archive, parseWalName(name)) })
+    if (await findWalDamage(archive, name)) break
+    parts.push({ from, record: await readPieceRecord(archive, name) })
     bytes = to
   }
   return bytes === 0 ? undefined : { bytes, fetch: (destination: string) => fetchParts(archive, parts, destination) }
@@ -151,11 +150,12 @@ export async function writeVerifiedFile(
   { signal, isDurable }: { signal?: AbortSignal; isDurable: boolean },
 ) {
   const options = { store: archive.store, identityFile: archive.identityFile, signal }
-  const readPiece = async ({ artifact }: WalRecord) => {
-    const piece = await buffer(await createArtifactSource(options).read(artifact))
-    requireDigest(artifact, blake3(piece).toString('hex'))
-    return piece
-  }
+  const readPiece = (from: FetchableWalArchive, record: WalRecord) =>
+    readIntactCopy(from, record, async ({ artifact }) => {
+      const piece = await buffer(await createArtifactSource({ ...options, store: from.store }).read(artifact))
+      requireDigest(artifact, blake3(piece).toString('hex'))
+      return piece
+    })
   const file = await open(path, 'wx', 0o600)
   const writePart = async ({ record, from }: FilePart) => {
     const { artifact, segmentBytes } = record
@@ -163,7 +163,9 @@ export async function writeVerifiedFile(
       await createArtifactSource(options).decodeInto(artifact, file.fd)
       return requireDigest(artifact, await digestOfFile(path, signal))
     }
-    const piece = await readIntactCopy(archive, record, readPiece)
+
+    // A replica may lack the later pieces, so it replaces only the damaged piece, and not the segment.
+    const { found: piece } = await readWalWithFallback(archive, (copy) => readPiece(copy, record))
     await pipeline([piece], createWriteStream(path, { flags: 'r+', start: from }))
     await file.truncate(segmentBytes)
   }

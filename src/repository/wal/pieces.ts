@@ -3,8 +3,10 @@
  * file of its own. Pieces may overlap, because two receivers can run at once.
  */
 import { mapConcurrently } from '../../util/concurrency/parallel.ts'
+import { readWalWithFallback } from '../try-repositories.ts'
 import { type ArchivedWalFile, listWalFiles } from './files.ts'
 import {
+  type FetchableWalArchive,
   parsePieceName,
   parseWalName,
   qualifyWalName,
@@ -60,12 +62,16 @@ export async function listSegmentFiles(archive: ReadableWalArchive, segment: str
  * @throws NOT_FOUND if a piece was deleted meanwhile.
  * @throws SIGNATURE_INVALID or INTEGRITY if a record is invalid.
  */
-export async function readPieceChain(archive: ReadableWalArchive, segment: string, systemId: string | undefined) {
+export async function readPieceChain(archive: FetchableWalArchive, segment: string, systemId: string | undefined) {
   return mapConcurrently(await listPieceChain(archive, segment, systemId), async ({ name, from }) => ({
     from,
-    record: await readValidWalRecord(archive, parseWalName(name)),
+    record: await readPieceRecord(archive, name),
   }))
 }
+
+/** Reads the record of a piece, from a replica if it is damaged. `name` includes the system identifier. */
+export const readPieceRecord = async (archive: FetchableWalArchive, name: string) =>
+  (await readWalWithFallback(archive, (copy) => readValidWalRecord(copy, parseWalName(name)))).found
 
 /** Like {@link readPieceChain}, without the records. */
 export async function listPieceChain(archive: ReadableWalArchive, segment: string, systemId: string | undefined) {

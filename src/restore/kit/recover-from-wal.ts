@@ -8,6 +8,7 @@ import {
   type RoutePlan,
 } from '../../contract/wal-recovery.ts'
 import { amendError, errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
+import { findForkTime } from '../../history/lost-writes.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { parseShrinkThreshold } from '../../core/retention/shrink.ts'
 import { describeTableLoss, selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
@@ -53,11 +54,12 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
     return { ...history, windows }
   }
 
+  const planMoment = (history: RecoveryHistory): Promise<RoutePlan> =>
+    planRoute(history, moment).catch(adviseWithoutTimeline(history, moment.time))
+
   /** Plans the replay of a whole server. */
   const planServer = async (walSource: string): Promise<RoutePlan> =>
-    planRoute({ ...(await readLostHistory(walSource)), walSource, points: [] }, moment).catch(
-      adviseWithoutTimeline(walSource, moment.time),
-    )
+    planMoment({ ...(await readLostHistory(walSource)), walSource, points: [] })
 
   /** @throws TARGET_AMBIGUOUS if no time is given and the database exists in a new cluster. */
   async function planSource(source: string): Promise<RoutePlan> {
@@ -75,7 +77,7 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
     }
 
     const change = time === undefined && findClusterChange(history)
-    if (!change) return planRoute(history, moment).catch(adviseWithoutTimeline(source, moment.time))
+    if (!change) return planMoment(history)
     const { message, next } = clusterChangeMessage(source, change, (choice) =>
       'id' in choice ? `add --point ${source}=${choice.id}` : `add --time ${choice.time}`,
     )
@@ -85,15 +87,19 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
 }
 
 /** `recover` cannot name a timeline, so it needs other advice for a time that has two histories. */
-const adviseWithoutTimeline = (source: string, time: string) => (error: unknown) => {
-  if (!hasErrorCode(error, 'TARGET_AMBIGUOUS') || !error.details['timelines']) throw error
-  const { timelines, forkTime } = error.details as { timelines: number[]; forkTime?: string }
-  const choice = forkTime
-    ? `for the last state without these writes, use --time ${forkTime} instead`
-    : 'choose another time, or none'
-  const read = `holdfast restore ${source} --time ${time} --target timeline=${timelines[0]}`
-  throw amendError(error, { next: `${choice}. To read the discarded writes afterwards: ${read}` })
-}
+const adviseWithoutTimeline =
+  ({ source, lostWrites }: RecoveryHistory, time: string) =>
+  (error: unknown) => {
+    if (!hasErrorCode(error, 'TARGET_AMBIGUOUS') || !error.details['timelines']) throw error
+    const { timelines } = error.details as { timelines: number[] }
+    const discarded = timelines.at(-2) ?? timelines[0]
+    const forkTime = findForkTime(lostWrites, discarded)
+    const choice = forkTime
+      ? `for the last state without these writes, use --time ${forkTime} instead`
+      : 'choose another time, or none'
+    const read = `holdfast restore ${source} --time ${time} --target timeline=${discarded}`
+    throw amendError(error, { next: `${choice}. To read the discarded writes afterwards: ${read}` })
+  }
 
 /** A database that is recovered from the WAL of its server. */
 export type WalSource = PlannedSource & { replay: ReplayPlan }
@@ -159,7 +165,7 @@ function adviseAlternatives(error: HoldfastError, sources: readonly WalSource[])
   const next = [
     time ? `for the last intact moment, add --time ${time}` : error.next,
     sources.some(({ choice }) => choice)
-      ? `to restore the dumps instead, which lack the later writes, add ${dumps}`
+      ? `to restore the dumps instead, which lack the writes after them, add ${dumps}`
       : [],
   ]
   return amendError(error, {
@@ -234,11 +240,16 @@ async function replayAll(
       } else if (!isLastCommit && replay.oid !== undefined) {
         const dropped = { ...replay, isDropped: true }
         replays.push({ plan: dropped, shared: [{ ...source, replay: dropped }] })
-      } else if (!isLastCommit || !choice)
-        throw errors.notFound(`the server had no database of ${name} at ${findDataTime(server, replay)}`, {
+      } else if (!isLastCommit || !choice) {
+        const time = findDataTime(server, replay)
+        const isAbsent = !isLastCommit && Date.parse(time) >= Date.parse(replay.time)
+        const error = errors.notFound(`the server had no database of ${name} at ${time}`, {
           object: name,
           next: `repeat this command with a --time at which it existed. To go on without it, add --to ${name}=keep`,
+          details: { isAbsent },
         })
+        failures.set(name, isAbsent ? error : adviseAlternatives(error, [source]))
+      }
     }
     for (const source of [...shared, ...(found?.sources ?? [])])
       await recover(source).catch((error) => failures.set(source.name, adviseAlternatives(toFailure(error), [source])))

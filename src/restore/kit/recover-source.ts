@@ -6,7 +6,7 @@ import { type Config, type SourceConfig, isDump, isFolder } from '../../config/s
 import { selectDestinationServer } from '../../config/server-destination.ts'
 import type { PointSummary } from '../../core/records/schemas.ts'
 import { resolveArgumentSecret } from '../../util/settings/secrets.ts'
-import { errors, HoldfastError, ignoreErrno, messageOf } from '../../core/errors.ts'
+import { errors, HoldfastError, hasErrorCode, ignoreErrno, messageOf } from '../../core/errors.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import type { Warning } from '../../core/warnings.ts'
 import { readRecordedSource } from '../../postgres/dump/database-info.ts'
@@ -121,6 +121,8 @@ export async function recoverSource(job: SourceRecovery): Promise<SourceOutcome>
   if (target === 'keep') return resumeSchedules(recovered, job.config, source).then(() => end('kept', 'kept as it is'))
   if (target === 'skip')
     return end('skipped', 'skipped', `to restore it, repeat this command without --to ${source}=skip`)
+  if (hasErrorCode(job.error, 'NOT_FOUND') && job.error.details['isAbsent'])
+    return end('skipped', `skipped, because ${job.error.message}`, job.error.next)
   if (job.error) return fail(job.error)
   if (!choice && !job.replay) {
     const next = job.id

@@ -97,7 +97,9 @@ function describeReplay(
 
   // WAL that is not streamed ends at the time of an upload, which may have had much older commits.
   const { endReason, endsAtCommit, to, droppedBy = '' } = window
-  const completeAt = endsAtCommit || (isSwitched && endReason === 'last-commit') ? window.completeAt : undefined
+  // A dropped database was last seen at the end of its window, but may have had later commits.
+  const isComplete = endsAtCommit ? endReason !== 'drop' : isSwitched && endReason === 'last-commit'
+  const completeAt = isComplete ? window.completeAt : undefined
 
   // The WAL after such an end exists, but must not be replayed.
   const isCut =

@@ -40,7 +40,7 @@ import {
   type PhysicalBackup,
   pitrBaseFromManifest,
 } from '../pitr-bases.ts'
-import { listPieceChain } from '../../../repository/wal/pieces.ts'
+import { listPieceChain, readPieceRecord } from '../../../repository/wal/pieces.ts'
 
 type BasebackupSource = SourceContext<BasebackupConfig>
 
@@ -177,10 +177,15 @@ async function readWindowEnd(
 ): Promise<{ time: string; isCommit: boolean }> {
   const readRecord = async (wal: string) => {
     const whole = await findClusterWalRecord(archive, wal, systemId)
-    const piece = whole ? undefined : (await listPieceChain(archive, wal, systemId)).at(-1)
+    if (whole) return whole
+    for (const { name } of (await listPieceChain(archive, wal, systemId)).toReversed()) {
+      const record = await readPieceRecord(archive, name).catch(
+        ignoreErrorCodes('SIGNATURE_INVALID', 'INTEGRITY', 'NOT_FOUND'),
+      )
+      if (record) return record
+    }
     // A receiver may have replaced the pieces with the whole segment meanwhile.
-    const last = piece && (await findWalRecord(archive, parseWalName(piece.name)))
-    return whole ?? last ?? findClusterWalRecord(archive, wal, systemId)
+    return findClusterWalRecord(archive, wal, systemId)
   }
 
   // A receiver knows no commit from before it connected. The step doubles, because one transaction can fill many files.

@@ -1,7 +1,7 @@
 /** Tests how the pieces of an open segment are joined, listed, replicated and deleted. */
 import { randomBytes } from 'node:crypto'
 import { readFile } from 'node:fs/promises'
-import { join } from 'node:path'
+import { dirname, join } from 'node:path'
 import { afterAll, beforeAll, beforeEach, expect, it } from 'vitest'
 import { discardIfLocalIsLonger, fetchWal } from '../../../../src/repository/wal/fetch.ts'
 import { listWalFiles, summarizeWalArchive } from '../../../../src/repository/wal/list.ts'
@@ -88,6 +88,19 @@ it('takes a lost file for a gap only if no replica has it', async () => {
   const replicated = { ...archive, replicas: async () => [under.on(replica)] }
   expect(await omitLostFiles(replicated, files)).toEqual(files)
 })
+
+it.each(['data', 'record'])(
+  'takes only the damaged %s of a piece from a replica that lacks the next piece',
+  async (part) => {
+    const replica = createMemoryStore()
+    await replicateWal(archive, replica, await listNames(), {})
+    await pushPiece(100, 200)
+    const data = (await listWalFiles(archive)).files[0]?.objects[0] ?? ''
+    const key = part === 'data' ? data : join(dirname(data), 'wal.json')
+    await archive.store.put(key, Buffer.from('damaged'), { ifAbsent: false })
+    await expectFetched(200, { ...archive, replicas: async () => [under.on(replica)] })
+  },
+)
 
 it('fetches the whole segment if it replaces the pieces meanwhile', async () => {
   const head = async (key: string) => {

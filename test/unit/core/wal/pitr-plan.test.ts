@@ -207,7 +207,12 @@ describe('forked timelines', () => {
 
   test('a target before the fork needs no timeline', () => {
     expect(choosePitrBase(bases, { lsn: lsn(9) }, forked)).toMatchObject({ label: 'a', timeline: 1 })
-    expect(choosePitrBase(bases, { time: at(9) }, forked)).toMatchObject({ label: 'a', timeline: 1 })
+    expect(choosePitrBase(bases, { time: at(9) }, forked)).toMatchObject({ label: 'a', timeline: 2 })
+  })
+
+  test('the upload times of a replica do not lead to the abandoned timeline', () => {
+    const replica = { ...forked, segments: forked.segments.map((segment) => ({ ...segment, storedAt: at(30) })) }
+    expect(choosePitrBase(bases, { time: at(15) }, replica)).toMatchObject({ label: 'new', timeline: 2 })
   })
 
   test('after a clean switchover, recovery follows the new timeline automatically', () => {
