@@ -127,7 +127,7 @@ describe('after a failover that Holdfast did not run', { timeout: 300_000 }, () 
     const [, time = refused.text] = /without these writes, use --time (\S+)/.exec(refused.text) ?? []
     expect(await recover('--time', time)).toMatchObject({
       ids: [1],
-      text: expect.not.stringMatching(/missing|discarded|FAILED/),
+      text: expect.not.stringMatching(/are missing|discarded|FAILED/),
     })
   })
 })

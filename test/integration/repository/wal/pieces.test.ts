@@ -98,7 +98,8 @@ it.each(['data', 'record'])(
     const data = (await listWalFiles(archive)).files[0]?.objects[0] ?? ''
     const key = part === 'data' ? data : join(dirname(data), 'wal.json')
     await archive.store.put(key, Buffer.from('damaged'), { ifAbsent: false })
-    await expectFetched(200, { ...archive, replicas: async () => [under.on(replica)] })
+    const replicated = { ...archive, replicas: async () => [under.on(replica)] }
+    await expectFetched(200, replicated)
   },
 )
 
