@@ -75,7 +75,10 @@ export function chooseRoute(history: RecoveryHistory, time: string, timeline?: n
   if (!point) return undefined
 
   // It is normal that the oldest backups precede the WAL, and that the newest one follows the last commit.
-  const isExpected = window ? window.endReason === 'last-commit' : windows.length > 0
+  // A database that has replaced another, as in a restore in place, has no window until the server's next commit.
+  const serverEnd = findLastWindow(history.server.windows)
+  const isReplacement = window?.endReason === 'drop' && serverEnd && getWindowEnd(serverEnd) <= pointTime
+  const isExpected = window ? (isReplacement ? serverEnd : window).endReason === 'last-commit' : windows.length > 0
   const reason = window ? describeWindowEnd(window) : NO_WINDOW
   const hasWal = history.walSource !== undefined || windows.length > 0
   const shortfall = history.problem ?? (hasWal && !isExpected ? reason : undefined)

@@ -49,15 +49,22 @@ async function startEmptyServer(): Promise<Cluster> {
   return server
 }
 
-/** Changes four bytes of the third piece until the test ends. */
-async function damagePiece(): Promise<void> {
-  const intact = await readFile(thirdPiece)
-  const damaged = Buffer.from(intact)
-  damaged.writeInt32LE(~intact.readInt32LE(intact.length - 8), intact.length - 8)
-  const replace = (bytes: Buffer) => rm(thirdPiece).then(() => writeFile(thirdPiece, bytes))
-  await replace(damaged)
+/** Replaces the content of a file until the test ends. */
+async function damageFile(file: string, change: (bytes: Buffer) => Buffer): Promise<void> {
+  const intact = await readFile(file)
+  const replace = (bytes: Buffer) => rm(file).then(() => writeFile(file, bytes))
+  await replace(change(Buffer.from(intact)))
   onTestFinished(() => replace(intact))
 }
+
+const truncateFile = (file: string) => damageFile(file, () => Buffer.alloc(0))
+
+/** Changes four bytes of the third piece. */
+const damagePiece = () =>
+  damageFile(thirdPiece, (bytes) => {
+    bytes.writeInt32LE(~bytes.readInt32LE(bytes.length - 8), bytes.length - 8)
+    return bytes
+  })
 
 beforeAll(async () => {
   site = await openContinuous({ segmentMb: 16 })
@@ -125,17 +132,21 @@ describe('with a damaged piece of WAL', { timeout: 400_000 }, () => {
 })
 
 it('recover offers the last intact moment if the record of the last piece is empty', { timeout: 400_000 }, async () => {
-  const record = (await listFiles(WAL_ROOT)).findLast((file) => file.endsWith('.piece/wal.json')) ?? ''
-  const intact = await readFile(record)
-  const replace = (bytes: Buffer) => rm(record).then(() => writeFile(record, bytes))
-  await replace(Buffer.alloc(0))
-  onTestFinished(() => replace(intact))
-
+  await truncateFile((await listFiles(WAL_ROOT)).findLast((file) => file.endsWith('.piece/wal.json')) ?? '')
   const server = await startEmptyServer()
   const { text } = await recover('unrecorded', server)
   const offered = /last intact moment, add (--time \S+)/.exec(text)?.[1]?.split(' ') ?? []
   const second = await recover('unrecorded', server, ...offered)
   expect((await listIds(server.connection(), 'orders'))?.slice(0, 3), text + second.text).toEqual([1, 2, 3])
+})
+
+it('recover offers the state of the base backup if no later commit is intact', { timeout: 400_000 }, async () => {
+  for (const file of (await listFiles(WAL_ROOT)).filter((name) => name.endsWith('.age'))) await truncateFile(file)
+  const server = await startEmptyServer()
+  const { text } = await recover('unreplayed', server)
+  const offered = /last intact moment, add (--time \S+)/.exec(text)?.[1]?.split(' ') ?? []
+  const second = await recover('unreplayed', server, ...offered)
+  expect(await listIds(server.connection(), 'undumped'), text + second.text).toEqual([])
 })
 
 it('recover finds the databases although their inventory is lost', { timeout: 400_000 }, async () => {

@@ -69,22 +69,30 @@ async function omitDamage(wal: WalAfterBackup, damaged: WalAfterBackup['listing'
 /**
  * Like `findTimeStop`, but damage after the target does no harm. The replay must use the returned `wal`.
  *
- * @throws The error of the damaged file, if the WAL before it does not reach the target.
+ * @throws The error of the damaged file, if the WAL before it does not reach the target. The first moment after the
+ *   backup is exempt, if the target accepts an earlier end: no earlier target leads to the data of that backup.
  */
 export function findIntactTimeStop(wal: WalAfterBackup, restored: InstanceDirs, target: ReplayStopTarget) {
+  const isFirstMoment = Date.parse(target.time ?? '') <= Date.parse(firstTimeAfter(wal.base.stoppedAt))
   return readIntactWal(wal, restored, (intact, damage) =>
-    findTimeStop(intact, damage ? { ...target, acceptsEarlierEnd: false } : target).catch((error: unknown) => {
-      throw damage && hasErrorCode(error, 'TARGET_NOT_REACHED') ? damage : error
-    }),
+    findTimeStop(intact, damage && !isFirstMoment ? { ...target, acceptsEarlierEnd: false } : target).catch(
+      (error: unknown) => {
+        throw damage && hasErrorCode(error, 'TARGET_NOT_REACHED') ? damage : error
+      },
+    ),
   )
 }
 
 /**
- * Returns the error of a failed replay. If the WAL is damaged before the target, and has an intact transaction after
- * the backup, the error has the time of the last one (ISO 8601) in `details.lastIntactAt`. Reads all WAL up to the
- * damage, because the replay may have failed at later damage.
+ * Returns the error of a failed replay. If the WAL is damaged before the target, `details.lastIntactAt` has the time
+ * (ISO 8601) of the last intact transaction, or else the first moment after the backup. Reads all WAL up to the damage,
+ * because the replay may have failed at later damage.
  */
-export async function addLastIntactMoment(error: unknown, wal: WalAfterBackup, { time }: ReplayStopTarget) {
+export async function addLastIntactMoment(
+  error: unknown,
+  wal: WalAfterBackup,
+  { time, acceptsEarlierEnd }: ReplayStopTarget,
+) {
   if (!(error instanceof HoldfastError) || !(isUnusableCopy(error) || error.code === 'TARGET_NOT_REACHED')) return error
   const backupEnd = parseLsn(wal.base.lsnStop)
   let number = segmentNumberAt(backupEnd, wal.listing.segmentBytes)
@@ -110,13 +118,15 @@ export async function addLastIntactMoment(error: unknown, wal: WalAfterBackup, {
     .then(() => readIntactWal({ ...wal, walDir: join(dir, 'wal') }, undefined, scan))
     .catch(() => wal.signal.throwIfAborted())
     .finally(() => rm(dir, { recursive: true, force: true }))
-  if (!found?.damage || newest === '' || isTargetReached()) return error
+  if (!found?.damage || isTargetReached()) return error
 
   // A restore refuses a time in the second in which its backup ended.
-  const lastIntactAt = roundUpToMillisecond(newest)
-  if (lastIntactAt < firstTimeAfter(wal.base.stoppedAt)) return error
+  const firstMoment = firstTimeAfter(wal.base.stoppedAt)
+  const hasIntactCommit = newest !== '' && roundUpToMillisecond(newest) >= firstMoment
+  if (!hasIntactCommit && !(acceptsEarlierEnd && Date.parse(time ?? '') > Date.parse(firstMoment))) return error
+  const lastIntactAt = hasIntactCommit ? roundUpToMillisecond(newest) : firstMoment
   return amendError(error, {
-    message: `the WAL is damaged after ${lastIntactAt}: ${found.damage.message}`,
+    message: `the WAL is damaged after ${hasIntactCommit ? lastIntactAt : 'its base backup'}: ${found.damage.message}`,
     next: `for the last intact moment, restore with --time ${lastIntactAt}`,
     details: { ...error.details, lastIntactAt },
   })

@@ -59,6 +59,11 @@ describe('the windows of a database', () => {
     ])
   })
 
+  it('lack nothing if the dump of its replacement follows the last commit', () => {
+    const points = [point(3), point(11, { databases: [{ name: 'orders', oid: 20_000 }] })]
+    expect(chooseRoute(build({ points }), at(12))).toMatchObject({ point: { id: 'hour-11' }, shortfall: undefined })
+  })
+
   it('do not take a new, empty cluster for a drop', () => {
     const windows = [window(1, 10), window(11, 12, 'new')]
     const bases = [point(1), point(11, { systemId: 'new', databases: [] })]
