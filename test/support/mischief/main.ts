@@ -1,6 +1,6 @@
 /**
- * `npm run mischief`: a model-based test that searches for a backup that is green and wrong. docs/testing.md describes
- * it.
+ * `npm run mischief`: a model-based test that searches for a backup that is green and wrong, or for a recovery that
+ * restores too little. docs/testing.md describes it.
  */
 import { readFile } from 'node:fs/promises'
 import { parseArgs } from 'node:util'
@@ -8,9 +8,11 @@ import fc from 'fast-check'
 import { messageOf } from '../../../src/core/errors.ts'
 import { CLUSTER, type CommandResult, createInstallation, SOURCES } from './installation.ts'
 import { Oracle } from './oracle.ts'
-import { fillSources, type Step, stepArbitrary, toCommand } from './steps.ts'
+import { fillSources, stepArbitrary, toCommand } from './steps.ts'
+import { openDay } from './worst-day/day.ts'
+import { takeStep, worstDayStepArbitrary } from './worst-day/steps.ts'
 
-const USAGE = 'npm run mischief -- [--seed N] [--minutes M] [--replay FILE] [--verbose]'
+const USAGE = 'npm run mischief -- [--worst-day] [--seed N] [--minutes M] [--replay FILE] [--verbose]'
 /** More than any machine completes. */
 const STEPS_PER_MINUTE = 1_000
 
@@ -19,6 +21,7 @@ const { values } = parseArgs({
     seed: { type: 'string', default: String(Date.now() % 1_000_000) },
     minutes: { type: 'string', default: '10' },
     replay: { type: 'string' },
+    'worst-day': { type: 'boolean' },
     verbose: { type: 'boolean' },
     help: { type: 'boolean' },
   },
@@ -33,9 +36,12 @@ if (values.help || !Number.isInteger(seed) || !(minutes > 0) || process.getuid?.
   process.exit(values.help ? 0 : 2)
 }
 
-const steps: Step[] = values.replay
-  ? ((await readFile(values.replay, 'utf8')).match(/^\{"action".*/gm)?.map((line) => JSON.parse(line)) ?? [])
-  : fc.sample(stepArbitrary, { seed, numRuns: Math.ceil(minutes * STEPS_PER_MINUTE) })
+/** Returns the steps of the file to replay, or else random ones. */
+async function readSteps<T>(arbitrary: fc.Arbitrary<T>): Promise<T[]> {
+  if (!values.replay) return fc.sample(arbitrary, { seed, numRuns: Math.ceil(minutes * STEPS_PER_MINUTE) })
+  return (await readFile(values.replay, 'utf8')).match(/^\{"action".*/gm)?.map((line) => JSON.parse(line)) ?? []
+}
+
 let deadline = values.replay ? Number.POSITIVE_INFINITY : startedAt + minutes * 60_000
 for (const signal of ['SIGINT', 'SIGTERM'] as const)
   process.on(signal, () => {
@@ -43,7 +49,7 @@ for (const signal of ['SIGINT', 'SIGTERM'] as const)
   })
 
 const oracle = new Oracle()
-const done: Step[] = []
+const done: object[] = []
 const cleanups: (() => unknown)[] = []
 
 function onCommand(args: string[], result: CommandResult): void {
@@ -55,8 +61,10 @@ function onCommand(args: string[], result: CommandResult): void {
   oracle.observe(args, result)
 }
 
-try {
-  say(values.replay ? `replaying ${steps.length} steps` : `seed ${seed}, for ${minutes} minutes`)
+const onStart = (step: object) => say(`${String(done.push(step)).padStart(4)} ${Object.values(step).join(' ')}`)
+
+/** Searches for a backup that is green and wrong. */
+async function searchFalseGreens(): Promise<void> {
   oracle.installation = await createInstallation(onCommand, cleanups)
   await fillSources(oracle)
   await oracle.installation.start()
@@ -67,19 +75,33 @@ try {
   }
   oracle.markMoment()
   await oracle.check()
-  const onStart = (step: Step) =>
-    say(`${String(done.push(step)).padStart(4)} ${step.action} ${step.source} ${step.choice}`)
-  const commands = steps.map((step) => toCommand(step, onStart, () => Date.now() < deadline))
+  const commands = (await readSteps(stepArbitrary)).map((step) => toCommand(step, onStart, () => Date.now() < deadline))
   await fc.asyncModelRun(() => ({ model: oracle, real: undefined }), commands)
   say(
     `${done.length} steps and ${oracle.comparisons} compared restores with up to ${oracle.longestChain} parents, without a failure`,
   )
+}
+
+/** Searches for a recovery that restores less than the repositories have. */
+async function searchWorstDay(): Promise<void> {
+  const day = await openDay(cleanups, (line) => values.verbose && say(`     ${line}`))
+  for (const step of await readSteps(worstDayStepArbitrary)) {
+    if (Date.now() >= deadline) break
+    onStart(step)
+    await takeStep(day, step)
+  }
+  say(`${done.length} steps and ${day.comparisons} compared databases, without a failure`)
+}
+
+try {
+  say(values.replay ? `replaying ${values.replay}` : `seed ${seed}, for ${minutes} minutes`)
+  await (values['worst-day'] ? searchWorstDay() : searchFalseGreens())
 } catch (error) {
   process.exitCode = 1
   say(`FAILED in step ${done.length}: ${messageOf(error)}`)
   const lines = done.map((step) => JSON.stringify(step))
   process.stdout.write(
-    `To replay these steps, save them, and run: npm run mischief -- --replay FILE --verbose\n${lines.join('\n')}\n`,
+    `To replay these steps, save them, and run: npm run mischief -- ${values['worst-day'] ? '--worst-day ' : ''}--replay FILE --verbose\n${lines.join('\n')}\n`,
   )
 } finally {
   for (const cleanUp of cleanups.toReversed()) await cleanUp()
