@@ -51,12 +51,15 @@ async function readIntactWal<T>(
   }
 }
 
-/** Shortens a segment to its intact pieces, or removes it. Either leaves a gap, at which a replay ends. */
+/** Shortens a segment to its intact pieces, or removes it. The WAL then ends there. */
 async function omitDamage(wal: WalAfterBackup, damaged: WalAfterBackup['listing']['segments'][number]) {
   const { archive, listing } = wal
   const start = await archive.openIntactStart?.(damaged.wal)
   const isShorter = start !== undefined && start.bytes < (damaged.endOffset ?? 0)
-  const others = listing.segments.filter((segment) => segment !== damaged)
+  // The later segments are of no use, and may be damaged too. A name starts with eight digits for the timeline.
+  const others = listing.segments.filter(
+    (segment) => segment !== damaged && segment.wal.slice(8) <= damaged.wal.slice(8),
+  )
   const archiveGet: WalArchive['archiveGet'] = async (name, to, restored) =>
     name === damaged.wal ? isShorter && start.fetch(to).then(() => true) : archive.archiveGet(name, to, restored)
   return {

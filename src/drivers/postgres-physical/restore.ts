@@ -229,6 +229,9 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     throw hasMoment ? await addLastIntactMoment(error, stored, stopAt) : error
   }
   const { timeStop, wal } = await prepareWal(job, stored, dirs).catch(explainFailure)
+  // Damage may have removed the WAL that makes the backup consistent.
+  if (wal !== stored && !plan.needsBundledWal && !wal.listing.segments.some(({ wal }) => wal === base.walStop))
+    await downloadBundledWal(job, walDir)
   await copyFile(join(dirs.dataDir, 'postgresql.auto.conf'), join(dir, RESTORED_SETTINGS))
   const guard = await installGuard(dirs, osUser)
   const limits = getRequiredSettings(await readControlData(dirs.dataDir, binDir, osUser))

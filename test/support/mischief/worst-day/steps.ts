@@ -129,7 +129,7 @@ const ACTIONS = {
   failOver: (day) => failOver(day),
   async failOverWithLoss(day) {
     await failOver(day, async () => {
-      // The second commit proves that the old timeline is complete up to a moment after the first.
+      // The second commit shows that the old timeline is complete up to a moment after the first.
       await write(day)
       await write(day)
       await day.command('backup', 'orders')

@@ -158,7 +158,7 @@ async function checkRecovery(day: Day, copies: string, { fault, moment, choose }
   if (incomplete.length > 0 && (!isLossReported || first.code === 0))
     throw new Error(`recover reports no loss, but ${incomplete[0]?.[0]} is incomplete: ${first.text}`)
 
-  // Only a later commit proves that nothing was committed up to a moment.
+  // Only a later commit shows that nothing was committed up to a moment.
   const isProvable = moment === undefined || day.changes.some(({ from }) => from > moment)
   if (incomplete.length === 0 && ['none', 'copied'].includes(fault) && isProvable && isLossReported)
     throw new Error(`recover reports a loss, but has restored everything: ${first.text}`)
