@@ -191,6 +191,7 @@ test('clones a rewound site whose WAL is gone, and promises no retry if that doe
     await run.terminate()
     expect(stage.ran.filter((name) => /LostWrites|Standby|OldData|Primary/.test(name))).toEqual([
       'exportLostWrites',
+      'recordLostWrites',
       'rewindOldPrimary',
       'fenceStandby',
       'recloneOldPrimary',
