@@ -59,7 +59,8 @@ export function describeReplayOutcome(
   isLastCommit: boolean,
 ): { note: string; warnings: Warning[] } {
   const state = endsAtDrop ? 'with its last commit before it was dropped' : `as of ${dataTime}`
-  const note = `${source} was recovered from the WAL of ${base.source}, ${state}`
+  const origin = base.repository === undefined ? '' : `. The base backup ${base.id} was read from ${base.repository}`
+  const note = `${source} was recovered from the WAL of ${base.source}, ${state}${origin}`
 
   const isExpected = isLastCommit && (endsAtDrop || (shortfall === undefined && !isDropped))
   if (isExpected || (!endsAtDrop && Date.parse(dataTime) >= Date.parse(time))) return { note, warnings }
@@ -149,11 +150,16 @@ export const describeNewerWal = (
 ) =>
   `The WAL is ${formatTimeSpan(dumpTime, lastCommit)} newer than the newest dump. To use it, choose a time before the mistake: holdfast point history ${source} lists its drops and deletions. Its last commit includes them, and is: ${command}`
 
+/** The reason why a restore takes the last commit by default. */
+export type ReplayCause = 'dropped' | 'discarded' | 'server-lost'
+
 /** Returns the note that says why a restore takes the last commit by default. */
-export const describeDefaultReplay = (source: string, cause: 'dropped' | 'server-lost'): string =>
-  cause === 'dropped'
-    ? `${source} no longer exists on its server, so its last commit is restored, and not a dump`
-    : `The server of ${source} does not answer or was replaced, so its last stored commit is restored, and not a dump`
+export const describeDefaultReplay = (source: string, route: { cause: ReplayCause; timeline?: number }): string =>
+  ({
+    dropped: `${source} no longer exists on its server, so its last commit is restored, and not a dump`,
+    discarded: `${source} is not on its server, and all its dumps are from writes that a failover discarded, so its last commit on timeline ${route.timeline} is restored`,
+    'server-lost': `The server of ${source} does not answer or was replaced, so its last stored commit is restored, and not a dump`,
+  })[route.cause]
 
 /** The prefix of the name of a temporary repository on one worker. The name of its directory follows. */
 export const TEMPORARY_REPOSITORY = 'temporary:'

@@ -1,5 +1,5 @@
 /** Chooses between a recovery point and the WAL, for a requested time and by default. Performs no I/O. */
-import type { ClusterChange } from '../contract/wal-recovery.ts'
+import type { ClusterChange, ReplayCause } from '../contract/wal-recovery.ts'
 import { hasErrorCode } from '../core/errors.ts'
 import { isAbandonedPoint } from '../core/points/forked-history.ts'
 import { isRegularBackup } from '../core/points/ids.ts'
@@ -168,7 +168,8 @@ export type DefaultRoute =
   | { kind: 'dump'; newerWal?: { dumpTime: string; lastCommit: string } }
   /** The database is gone, but its WAL cannot be used. */
   | { kind: 'fallback'; warning: string }
-  | { kind: 'wal'; cause: 'dropped' | 'server-lost' }
+  /** `timeline` is set if the cause is `discarded`. */
+  | { kind: 'wal'; cause: ReplayCause; timeline?: number }
   | { kind: 'ambiguous'; change: ClusterChange }
 
 /**
@@ -178,6 +179,10 @@ export type DefaultRoute =
 export function chooseDefaultRoute(history: RecoveryHistory, live: LiveDatabase): DefaultRoute {
   const change = findClusterChange(history, live)
   if (change) return { kind: 'ambiguous', change }
+
+  const { discardedTimeline: timeline, abandonedWindows } = history
+  if (live.state === 'missing' && abandonedWindows.some((window) => window.timeline === timeline))
+    return { kind: 'wal', cause: 'discarded', timeline }
 
   const last = findLastWindow(history.windows)
   const isSameCluster = (live.systemId ?? last?.systemId) === last?.systemId

@@ -113,18 +113,21 @@ function locateRecorded({ site, group, rebuild }: LostWritesRecord): string {
  * Describes the discarded writes of a source, and the command that reads them.
  *
  * @param formatTime - Formats a time in ISO 8601.
+ * @param isClusterLost - If true, the command names a time, because a new cluster will reuse the number of the timeline.
  */
 export function describeLostInterval(
   source: string,
   { timeline, from, to, stored, recorded }: LostInterval,
   formatTime: (time: string) => string,
+  isClusterLost = false,
 ): string {
   const { transactions } = recorded?.rebuild ?? {}
   const storedCommits = stored?.commits && `${stored.isPartial ? 'at least ' : ''}${plural(stored.commits, 'commit')}`
   const amount = transactions ? plural(transactions, 'commit') : recorded && storedCommits ? 'writes' : storedCommits
   const period = from && to ? `, from ${formatTime(from)} to ${formatTime(to)}` : ''
   const cause = recorded ? 'A failover' : 'A failover or a restore'
-  const restore = `holdfast restore ${source} --target end-of-log --target timeline=${timeline}`
+  const end = isClusterLost && stored?.to ? `--time ${stored.to}` : '--target end-of-log'
+  const restore = `holdfast restore ${source} ${end} --target timeline=${timeline}`
   return [
     `${cause} ${amount ? `discarded ${amount}` : 'may have discarded writes'} of timeline ${timeline}${period}`,
     stored && `The stored WAL has ${recorded && storedCommits ? storedCommits : 'them'}. To read them: ${restore}`,

@@ -3,6 +3,7 @@
  * restore take the recoverable moments from {@link buildHistory}. Performs no I/O.
  */
 import { findCompleteTime, findStreamedEnd, type ObservedWindows } from '../contract/recovery-windows.ts'
+import { isAbandonedPoint } from '../core/points/forked-history.ts'
 import { isRegularBackup } from '../core/points/ids.ts'
 import { newestFirst } from '../core/points/selection-rules.ts'
 import { getDataTime, type PointSummary } from '../core/records/schemas.ts'
@@ -56,6 +57,8 @@ export interface RecoveryHistory {
   abandonedWindows: HistoryWindow[]
   /** The writes that a failover or a restore in place has discarded, oldest first. */
   lostWrites: LostInterval[]
+  /** Set if all dumps of a database are from discarded writes: the timeline of the newest one. */
+  discardedTimeline?: number
   /** The periods (ISO 8601) whose WAL has passed a replay. Any other WAL is only stored. */
   replayed: { from: string; to: string }[]
   /** The reason why the WAL cannot be read. */
@@ -108,10 +111,16 @@ export function buildHistory(input: HistoryInput): RecoveryHistory {
     server: { windows: ofServer, isBroken },
     abandonedWindows: keepOwn(keepIntact(wal ? listAbandonedWindows(wal) : [])),
     lostWrites: listLostIntervals([...points, ...(server?.points ?? [])], wal?.windows),
+    discardedTimeline: server && findDiscardedTimeline(points),
     mismatch: input.mismatch ?? findStoredMismatch(input),
     replayed: listReplayedPeriods(bases),
     walSeconds: estimateWalSeconds(input),
   }
+}
+
+function findDiscardedTimeline(dumps: readonly PointSummary[]): number | undefined {
+  const regular = dumps.filter(isRegularBackup).sort(newestFirst)
+  return regular.every(isAbandonedPoint) ? regular[0]?.position?.timeline : undefined
 }
 
 const byEnd = (a: HistoryWindow, b: HistoryWindow): number =>
@@ -240,8 +249,11 @@ function listSightings(window: HistoryWindow, { points, server, dropped, wal }: 
   const { systemId } = window
   const name = findDatabaseName(points)
 
-  // A dump that was recovered from WAL has no position, so its moment shows its cluster.
-  const isInWindow = (at: number) => Date.parse(window.from.time) <= at && at <= getWindowEnd(window)
+  // A dump that was recovered from WAL has no position, so its moment shows its cluster, but not always its timeline.
+  const hasTwoHistories = (at: number) =>
+    wal?.windows.some(({ discarded: { from = '', to = '' } = {} }) => Date.parse(from) <= at && at <= Date.parse(to))
+  const isInWindow = (at: number) =>
+    Date.parse(window.from.time) <= at && at <= getWindowEnd(window) && !hasTwoHistories(at)
   // A backup of another history says nothing about the databases of this one.
   const isInHistory = (point: PointSummary) => {
     const { timeline = window.timeline } = point.position ?? {}
@@ -261,9 +273,11 @@ function listSightings(window: HistoryWindow, { points, server, dropped, wal }: 
     sightings.push({ at: Date.parse(base.completedAt), exists: found !== undefined, oid: found?.oid })
   }
 
-  // A new cluster at the same address lacks the database too, although it was never dropped.
+  // A new cluster at the same address lacks the database too, although it was never dropped. So does a new timeline,
+  // if the creation of the database was discarded.
   const newestCluster = wal?.clusterWithoutBackup ?? wal?.windows.at(-1)?.systemId
-  if (!dropped || systemId !== newestCluster || !sightings.some(({ exists }) => exists)) return sightings
+  const isNeverDropped = systemId !== newestCluster || findDiscardedTimeline(points) !== undefined
+  if (!dropped || isNeverDropped || !sightings.some(({ exists }) => exists)) return sightings
   const lastSeen = dropped.lastSeenAt === undefined ? [] : [{ at: Date.parse(dropped.lastSeenAt), exists: true }]
   return [...sightings, ...lastSeen, { at: Date.parse(dropped.at), exists: false }]
 }
@@ -294,6 +308,14 @@ function estimateWalSeconds({ points, pointSeconds, server }: HistoryInput): num
   if (!dump || replaySeconds === undefined || pointSeconds === undefined) return undefined
   return replaySeconds + (Date.parse(dump.completedAt) - Date.parse(dump.createdAt)) / 1000 + pointSeconds
 }
+
+/** Returns the discarded writes of the source's last cluster since the start of its windows. */
+export const listCurrentLostWrites = ({ lostWrites, windows }: RecoveryHistory): LostInterval[] =>
+  lostWrites.filter(
+    ({ systemId, stored, to = '' }) =>
+      systemId === findLastWindow(windows)?.systemId &&
+      windows.some(({ from }) => (stored && !to) || Date.parse(from.time) <= Date.parse(to)),
+  )
 
 /**
  * Returns the window that has the last state of the source, among sorted `windows`. An old primary can write for longer

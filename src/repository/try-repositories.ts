@@ -91,16 +91,21 @@ export function createUnionReader(stores: readonly StoreReader[]): StoreReader {
       ({ code }) => code === 'NOT_FOUND',
     )
 
+  async function listEach(prefix: string, listOne: (store: StoreReader) => Promise<ObjectInfo[]>) {
+    const objects = new Map<string, ObjectInfo>()
+    for (const store of stores)
+      for (const info of (await ask(store, prefix, () => listOne(store))) ?? []) {
+        if (objects.has(info.key)) continue
+        objects.set(info.key, info)
+        if (store !== stores[0]) listedIn.set(info.key, store)
+      }
+    return [...objects.values()].sort((a, b) => compareKeys(a.key, b.key))
+  }
+
   return {
+    listEach,
     async *list(prefix) {
-      const objects = new Map<string, ObjectInfo>()
-      for (const store of stores)
-        for (const info of (await ask(store, prefix, () => Array.fromAsync(store.list(prefix)))) ?? []) {
-          if (objects.has(info.key)) continue
-          objects.set(info.key, info)
-          if (store !== stores[0]) listedIn.set(info.key, store)
-        }
-      yield* [...objects.values()].sort((a, b) => compareKeys(a.key, b.key))
+      yield* await listEach(prefix, (store) => Array.fromAsync(store.list(prefix)))
     },
     head: async (key) => (await find(key, (store) => store.head(key))).found,
     async get(key, options) {

@@ -10,6 +10,7 @@ import { type Cluster, createCluster } from '../../scripts/toolbox/postgres.ts'
 import type { RestoreReport } from '../../src/contract/results.ts'
 import type { PointSummary } from '../../src/core/records/schemas.ts'
 import { queryColumn, withDatabase } from '../../src/postgres/connection/client.ts'
+import { sourcePrefix } from '../../src/repository/catalog/layout.ts'
 import { until } from '../../src/util/concurrency/wait.ts'
 import { holdfast } from '../support/cli.ts'
 import { type ContinuousInstallation, openContinuous, SOURCE, startBucket } from '../support/continuous.ts'
@@ -80,6 +81,11 @@ beforeAll(async () => {
   cleanup.add(() => promoted.destroy())
   amongLost = await insert(site.cluster, 2, 3)
   lostDump = (await readJson('backup', 'orders')).id
+  await site.cluster.query('create database young')
+  await site.cluster.query('create table invoices as select 20 as id', 'young')
+  await site.cli('apply')
+  await site.cli('backup', 'young')
+  await site.cluster.query('insert into invoices values (21)', 'young')
   await insert(site.cluster, 4)
   await site.catchUp()
   await site.cluster.stop()
@@ -122,12 +128,32 @@ describe('after a failover that Holdfast did not run', { timeout: 300_000 }, () 
       expect(await restore(source, '--time', afterFailover)).toEqual({ ids: [1, 10], warnings: [] })
   })
 
+  it('a database from the lost writes does not count as dropped, and comes back with its last commit', async () => {
+    await site.cli('apply')
+    const { stdout } = await site.cli('status')
+    expect.soft(stdout).toContain('The database young is gone, and all its dumps are from writes that a failover')
+    expect.soft(await restore('young')).toEqual({ ids: [20, 21], warnings: [] })
+    const preview = await site.cli('restore', 'young', '--in-place')
+    expect.soft(preview.stdout + preview.stderr).toContain('its last commit on timeline 1 is restored')
+    expect.soft(preview.stdout + preview.stderr).not.toMatch(/dropped|are missing/)
+  })
+
+  it('recover names the lost writes and their database, with commands that read them', async () => {
+    const { text, ids } = await recover()
+    expect(ids, text).toEqual([1, 10, 11])
+    const [, command = text] = /^LOST WRITES.*To read them: holdfast restore (.*)/m.exec(text) ?? []
+    expect(await restore(...command.split(' '))).toEqual({ ids: [1, 2, 3, 4], warnings: [] })
+
+    const [, option = text] = /young: skipped.* a failover discarded\n.*add (--point young=\w+)/.exec(text) ?? []
+    expect((await recover(...option.split(' '))).text).toContain('young: restored')
+  })
+
   it('recover names a time that it accepts', async () => {
     const refused = await recover('--time', amongLost)
     const [, time = refused.text] = /without these writes, use --time (\S+)/.exec(refused.text) ?? []
     expect(await recover('--time', time)).toMatchObject({
       ids: [1],
-      text: expect.not.stringMatching(/are missing|discarded|FAILED/),
+      text: expect.not.stringMatching(/are missing|(?<!young: skipped.*)discarded|FAILED/),
     })
   })
 })
@@ -139,11 +165,25 @@ describe('recover with a replica', { timeout: 300_000 }, () => {
     await promoted.stop()
   }, 300_000)
 
-  it('replays the WAL that only the replica still has', async () => {
+  it('shows and replays the WAL that only the replica still has', async () => {
+    const readHistory = async () =>
+      (await readJson('status')).sources.find(({ source }: { source: string }) => source === SOURCE).history
+    const { windows, lostWrites } = await readHistory()
+    expect([windows.length, lostWrites.length]).toEqual([1, 1])
+
     const files = await readdir(join(own, 'holdfast/wal'), { recursive: true })
     for (const folder of files.filter((name) => name.endsWith('/00000001')))
       await rm(join(own, 'holdfast/wal', folder), { recursive: true })
+    expect.soft(await readHistory()).toMatchObject({ windows, lostWrites })
     expect(await recover()).toMatchObject({ ids: [1, 10, 11] })
+  })
+
+  it('says that only the replica has the base backup', async () => {
+    await rm(join(own, sourcePrefix(SOURCE)), { recursive: true })
+    expect(await recover()).toMatchObject({
+      ids: [1, 10, 11],
+      text: expect.stringMatching(/The base backup \w+ was read from dr/),
+    })
   })
 
   it('does not follow the abandoned timeline to a time after the failover', async () => {

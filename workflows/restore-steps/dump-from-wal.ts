@@ -33,6 +33,8 @@ export interface RecoveredDump {
 interface Moment {
   time: string
   isLastCommit: boolean
+  /** Replaces the timeline of the request. */
+  timeline?: number
   isDropped?: boolean
   switchWal?: boolean
 }
@@ -159,15 +161,16 @@ async function chooseDefault({ run, request, host }: RestoreJob, now: string): P
 
   // The last commit has the mistake that such a request searches the dumps for.
   if (where || revert) return undefined
-  run.notes.push(describeDefaultReplay(source, route.cause))
+  run.notes.push(describeDefaultReplay(source, route))
   const isDropped = route.cause === 'dropped'
-  return { time: now, isLastCommit: true, isDropped, switchWal: isDropped && route.live === 'missing' }
+  const switchWal = isDropped && route.live === 'missing'
+  return { time: now, timeline: route.timeline, isLastCommit: true, isDropped, switchWal }
 }
 
 async function recoverMoment(job: RestoreJob, walSource: string, moment: Moment): Promise<RecoveredDump | undefined> {
   const { run, request } = job
-  const { source, timeline, repository } = request
-  const { time, isDropped, switchWal, isLastCommit } = moment
+  const { source, repository } = request
+  const { time, timeline = request.timeline, isDropped, switchWal, isLastCommit } = moment
   const { host: walHost, worker } = await findRepositoryWorker(walSource, 'restore')
   const { replay, warnings } = await worker.planDumpFromWal({
     source,

@@ -8,18 +8,15 @@ import type { Config } from '../../config/schema.ts'
 import { listUnknownSourceReferences } from '../../config/discovery/server-sources.ts'
 import { getMaxBackupAge } from '../../driver-kit/source-config.ts'
 import { getTraits } from '../../drivers/registry.ts'
-import { listGroupSources } from '../../config/sites.ts'
-import type { WalInspections } from '../../contract/recovery-windows.ts'
 import { hasErrorCode, messageOf, HoldfastError } from '../../core/errors.ts'
 import { findNewestVerified, newestFirst } from '../../core/points/selection-rules.ts'
 import { listRetiredSources } from '../../config/discovery/retired-sources.ts'
 import type { RunListing } from '../../temporal/runs/describe.ts'
 import { markListedPoints } from '../../history/archived-timelines.ts'
+import { createArchiveInspector } from './archives.ts'
 import { readCertificateExpiries } from './certificates.ts'
 import { inspectDisks } from './disks.ts'
 import { createDrillInspector } from './drills.ts'
-import { findLastCheckOrRunEnd } from './failed-runs.ts'
-import { SWITCH_WORKFLOWS } from './failover-groups.ts'
 import { assessHealth, type Overview } from './health.ts'
 import { findIncompleteChains } from './incomplete-chains.ts'
 import { buildSourceFacts, type SourceFacts } from './overview.ts'
@@ -30,12 +27,7 @@ import {
   omitSecondBackups,
   readRestoreSeconds,
 } from '../../history/list-points.ts'
-import {
-  combineInspections,
-  createWalInspector,
-  probeSourceHosts,
-  type CollectorOptions,
-} from '../../history/recovery-windows.ts'
+import { combineInspections, probeSourceHosts, type CollectorOptions } from '../../history/recovery-windows.ts'
 import { addSiteLoss, assessSiteLoss } from './site-loss.ts'
 import { addProjections } from './storage-costs.ts'
 import { createTemporalInspector, emptyTemporalState } from './read-temporal.ts'
@@ -60,7 +52,7 @@ const SLOW_LISTING_MS = 3_000
  * Returns a function that collects a current overview on each call, and caches immutable data between calls. An
  * unreachable repository or Temporal server is reported in the overview instead of thrown.
  *
- * @param hostCacheMs - See {@link createWalInspector}.
+ * @param hostCacheMs - See `createWalInspector`.
  */
 export function createOverviewCollector(
   { config, services, client }: CollectorOptions,
@@ -68,7 +60,7 @@ export function createOverviewCollector(
 ): () => Promise<Overview> {
   const restores = createKeyedCache<number | undefined>()
   const inspectTemporal = client ? createTemporalInspector(client, config) : async () => emptyTemporalState(config)
-  const inspectWal = createWalInspector({ config, services, client }, hostCacheMs)
+  const inspectArchives = createArchiveInspector({ config, services, client }, hostCacheMs)
   const inspectDrills = createDrillInspector(services, config)
   const findMissing = createMissingRecordFinder(services, config)
   const findDamage = createDamageFinder(services, config)
@@ -113,21 +105,27 @@ export function createOverviewCollector(
     // The list of the latest runs is limited, so an older failure may be missing from it.
     const runs = [...temporalState.runs, ...temporalState.failures]
     const inputs = new Map<string, HistoryInput>()
-    const inspected = await inspectArchives(config, inspectWal, { ...temporalState, now, unusable })
+    const inspected = await inspectArchives(listing, { ...temporalState, now, unusable })
     const separate = await mapConcurrently(
       Object.entries(config.sources),
       async ([source, settings]): Promise<SourceFacts> => {
         const { driver, objectives, repository } = settings
         const freshness = getMaxBackupAge(settings)
-        const inspections = inspected.get(source) ?? {}
-        const ofServer = inspected.get(getTraits(settings).walSource ?? source) ?? {}
+        const { inspections = {}, withReplicas } = inspected.get(source) ?? {}
+        const ofServer = inspected.get(getTraits(settings).walSource ?? source)?.inspections ?? {}
         const points = omitSecondBackups(markListedPoints(listing, source, ofServer), repository).toSorted(newestFirst)
         const { wal, problem, archiverFailure, serverProblems } = combineInspections(inspections)
         const verified = findNewestVerified(points)
         const cacheKey = `${verified?.id}/${verified?.verification?.at}`
         const restoreSeconds =
           verified && (await restores(source, cacheKey, () => readRestoreSeconds(tolerantServices, config, verified)))
-        inputs.set(source, { source, points, wal, problem: wal ? undefined : problem, pointSeconds: restoreSeconds })
+        inputs.set(source, {
+          source,
+          points,
+          wal: withReplicas ?? wal,
+          problem: wal ? undefined : problem,
+          pointSeconds: restoreSeconds,
+        })
         const repositories = listSourceRepositories(settings)
         const input = { driver, freshness, objectives, settings, points, runs }
         return {
@@ -168,26 +166,6 @@ export function createOverviewCollector(
       isRepositoryOnly: client ? undefined : true,
     })
   }
-}
-
-/** Inspects the WAL of every source. Returns the results by the name of the source. */
-async function inspectArchives(
-  config: Config,
-  inspectWal: ReturnType<typeof createWalInspector>,
-  state: Pick<Overview, 'groups' | 'runs' | 'failures' | 'temporal'> & { now: number; unusable: string[] },
-): Promise<Map<string, WalInspections>> {
-  const { now, unusable } = state
-  const runs = [...state.runs, ...state.failures]
-  const isOffline = state.temporal !== undefined
-  const inspect = async (source: string) => {
-    const group = findCurrentTimeline(config, source, state)
-    const changedAt = ['backup', 'verifyRestore'].map((type) => findLastCheckOrRunEnd(runs, type, source)).sort()[1]
-    return [
-      source,
-      await inspectWal(source, { now, unusable, group, isOffline, changedAt, canUseCache: true }),
-    ] as const
-  }
-  return new Map(await mapConcurrently(Object.keys(config.sources), inspect))
 }
 
 const omitIfEmpty = <T>(items: T[]): T[] | undefined => (items.length > 0 ? items : undefined)
@@ -257,21 +235,6 @@ function inspectServerSources(config: Config): Pick<Overview, 'unknownDatabases'
     unknownDatabases: Object.fromEntries(unknown),
     unknownSources: unknown.length > 0 ? [] : listUnknownSourceReferences(config),
   }
-}
-
-/**
- * Returns the newest timeline that the probes of a source's failover group have seen, and the start of the group's last
- * switch.
- */
-function findCurrentTimeline(config: Config, source: string, { groups, runs }: Pick<Overview, 'groups' | 'runs'>) {
-  const found = groups.find(({ group }) => listGroupSources(config, group).includes(source))
-  const timeline = Math.max(0, ...Object.values(found?.observed?.sites ?? {}).map((site) => site.timeline ?? 0))
-  // A run that failed may have started long after the last promotion.
-  const switches = runs.filter(({ type, subject }) => SWITCH_WORKFLOWS.includes(type) && subject === found?.group)
-  const last = switches.find(
-    ({ outcome, unprotected }) => unprotected || outcome === 'success' || outcome === 'degraded',
-  )
-  return { timeline, switchedAt: last?.startedAt }
 }
 
 /** Workflow types that run often and never change a recovery point. */

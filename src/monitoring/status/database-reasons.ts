@@ -6,12 +6,16 @@ import type { Observations, SourceFacts } from './overview.ts'
 const MAX_NAMES = 10
 
 /** Yields the only problem of a source whose database was dropped, until a person accepts the drop. */
-export function* dropReasons({ source, dropped, points }: SourceFacts) {
+export function* dropReasons({ source, dropped, points, history }: SourceFacts) {
   if (!dropped || dropped.isAccepted) return
   const accept = `holdfast accept drop ${source}`
+  const fate =
+    history?.discardedTimeline === undefined
+      ? 'was dropped or renamed'
+      : 'is gone, and all its dumps are from writes that a failover discarded'
   yield {
     code: 'databaseDropped',
-    text: `The database ${printable(dropped.database)} was dropped or renamed`,
+    text: `The database ${printable(dropped.database)} ${fate}`,
     detail: points > 0 ? `its recovery points stay. If this was intended, run ${accept}` : 'it has no recovery point',
     command: points > 0 ? `holdfast restore ${source} --in-place` : accept,
   } as const

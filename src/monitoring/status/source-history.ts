@@ -14,6 +14,7 @@ import {
   findLastWindow,
   type HistoryInput,
   type HistoryWindow,
+  listCurrentLostWrites,
   type RecoveryHistory,
 } from '../../history/recovery-history.ts'
 import type { SourceStatus } from './recovery-objectives.ts'
@@ -67,7 +68,8 @@ async function addHistory<Facts extends SourceStatus>(
 }
 
 /** The history of a source, as the status shows it. */
-export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'replayed' | 'problem' | 'mismatch'> {
+export interface HistorySummary
+  extends Pick<RecoveryHistory, 'walSource' | 'replayed' | 'problem' | 'mismatch' | 'discardedTimeline'> {
   windows: (Pick<HistoryWindow, 'systemId' | 'timeline' | 'endReason'> & { from: string; to: string })[]
   /** Set if the database exists in a new cluster. `earlierEnd` is the last moment of the earlier one. */
   newCluster?: { systemId: string; earlierEnd: string }
@@ -77,17 +79,13 @@ export interface HistorySummary extends Pick<RecoveryHistory, 'walSource' | 'rep
 
 /** Returns the summary of a history, or undefined for a source that has no WAL. */
 function summarizeHistory(history: RecoveryHistory): HistorySummary | undefined {
-  const { walSource, replayed, problem, mismatch, windows } = history
+  const { walSource, replayed, problem, mismatch, discardedTimeline, windows } = history
   if (walSource === undefined && windows.length === 0) return undefined
   const change = findClusterChange(history)
-  const lostWrites = history.lostWrites.filter(
-    ({ systemId, stored, to = '' }) =>
-      systemId === findLastWindow(windows)?.systemId &&
-      windows.some(({ from }) => (stored && !to) || Date.parse(from.time) <= Date.parse(to)),
-  )
+  const lostWrites = listCurrentLostWrites(history)
   return {
     lostWrites: lostWrites.length > 0 ? lostWrites : undefined,
-    ...{ walSource, replayed, problem, mismatch },
+    ...{ walSource, replayed, problem, mismatch, discardedTimeline },
     windows: listCurrentWindows(windows).map((window) => {
       const { systemId, timeline, endReason, to } = window
       return { systemId, timeline, from: getWindowStart(window), to: to.time, endReason }

@@ -185,7 +185,7 @@ export async function commitDatabase(
 ): Promise<InPlaceCommitResult> {
   const job = await connectToServer(request)
   const target = await locateTarget(job)
-  const { server, live, staging, isCopy } = target
+  const { server, live, staging } = target
   // Only the sessions in the restored database bypass its login triggers.
   const loadServer = await withoutLoginTriggers(server)
   const liveOid = await findDatabaseOid(server, live)
@@ -231,7 +231,7 @@ export async function commitDatabase(
   )
   const notes = keptAs
     ? [
-        `the old database is kept as ${keptAs}${isCopy ? '' : ' with all writes since the backup'}, and refuses connections`,
+        `the old database is kept as ${keptAs}${job.options.server ? '' : ' with all writes since the backup'}, and refuses connections`,
         `to inspect it: alter database ${quoteIdentifier(keptAs)} allow_connections true`,
         `to delete it: drop database ${quoteIdentifier(keptAs)}`,
         ...(job.manifest.imported ? [`${LIVE_PROPERTIES}, not those in the dump`] : []),

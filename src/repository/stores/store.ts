@@ -44,6 +44,8 @@ export interface StoreReader {
    * completed write.
    */
   list(prefix: string): AsyncIterable<ObjectInfo>
+  /** Set on a reader that merges several stores: like `list`, but lists each of them with `listOne`. */
+  listEach?(prefix: string, listOne: (store: StoreReader) => Promise<ObjectInfo[]>): Promise<ObjectInfo[]>
   /** Returns the object's metadata, or undefined if the object is missing. */
   head(key: string): Promise<ObjectInfo | undefined>
   /**

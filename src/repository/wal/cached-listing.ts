@@ -28,8 +28,13 @@ interface CachedListing {
  * @param canUseCache - If true, the result may lack the last day's changes in the middle of a timeline. Never use it to
  *   plan a recovery, or to decide on the deletion of segments.
  */
-export async function listArchiveObjects(store: PagedReader, prefix: string, canUseCache = false) {
-  const { listPage, peer } = store
+export async function listArchiveObjects(
+  store: PagedReader,
+  prefix: string,
+  canUseCache = false,
+): Promise<ObjectInfo[]> {
+  const { listPage, listEach, peer } = store
+  if (listEach) return listEach(prefix, (member) => listArchiveObjects(member, prefix, canUseCache))
   if (!listPage || !peer) return listObjects(store, prefix)
   const name = `listing ${peer.key} ${store.name} ${prefix}`
   const cached = canUseCache ? await loadListing(name) : undefined

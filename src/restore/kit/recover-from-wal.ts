@@ -8,22 +8,28 @@ import {
   type RoutePlan,
 } from '../../contract/wal-recovery.ts'
 import { amendError, errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
-import { findForkTime } from '../../history/lost-writes.ts'
+import { describeLostInterval, findForkTime } from '../../history/lost-writes.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { parseShrinkThreshold } from '../../core/retention/shrink.ts'
 import { describeTableLoss, selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
 import { formatBytes, formatList } from '../../core/format.ts'
 import type { Manifest } from '../../core/records/schemas.ts'
-import type { Warning } from '../../core/warnings.ts'
+import { toWarnings, type Warning } from '../../core/warnings.ts'
 import { checkSize } from '../../drivers/check-size.ts'
 import { getTraits } from '../../drivers/registry.ts'
 import { readHistory } from '../../history/read-history.ts'
-import { isOfCluster, type RecoveryHistory } from '../../history/recovery-history.ts'
+import {
+  findDatabaseName,
+  isOfCluster,
+  listCurrentLostWrites,
+  type RecoveryHistory,
+} from '../../history/recovery-history.ts'
 import { createWalInspector } from '../../history/recovery-windows.ts'
 import { findClusterChange } from '../../history/choose-route.ts'
 import { type RecoveredPoint, saveDatabase, withReplayJob } from '../offline/from-wal.ts'
 import {
   findDataTime,
+  findReplayedName,
   hasDatabase,
   type ReplayedServer,
   type ReplayJob,
@@ -57,23 +63,27 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
   const planMoment = (history: RecoveryHistory): Promise<RoutePlan> =>
     planRoute(history, moment).catch(adviseWithoutTimeline(history, moment.time))
 
-  /** Plans the replay of a whole server. */
-  const planServer = async (walSource: string): Promise<RoutePlan> =>
-    planMoment({ ...(await readLostHistory(walSource)), walSource, points: [] })
+  /** Plans the replay of a whole server. Its notes name the writes up to the moment that a failover has discarded. */
+  async function planServer(walSource: string): Promise<RoutePlan & { notes: string[] }> {
+    const history = await readLostHistory(walSource)
+    const notes = listCurrentLostWrites(history)
+      .filter(({ from }) => from === undefined || Date.parse(from) <= Date.parse(moment.time))
+      .map((interval) => `LOST WRITES of ${walSource}: ${describeLostInterval(walSource, interval, String, true)}`)
+    return { ...(await planMoment({ ...history, walSource, points: [] })), notes }
+  }
 
   /** @throws TARGET_AMBIGUOUS if no time is given and the database exists in a new cluster. */
-  async function planSource(source: string): Promise<RoutePlan> {
+  async function planSource(source: string): Promise<RoutePlan & Pick<PlannedSource, 'discardedTimeline'>> {
     const { walSource } = getTraits(getSourceConfig(context.config, source))
     if (walSource === undefined) return { warnings: await warnIfUnlinked(context, source) }
 
-    // Without a dump, only a replay can tell whether the database existed.
+    // Without a dump of the history that went on, only a replay can tell whether the database existed.
     const history = await readLostHistory(source)
-    if (history.points.length === 0) {
-      const { replay, ...route } = await planServer(walSource)
-      return {
-        ...route,
-        replay: replay && { ...replay, source, name: context.config.discovered?.get(source)?.database },
-      }
+    const { points, discardedTimeline } = history
+    if (points.length === 0 || discardedTimeline !== undefined) {
+      const { replay, isVerified, warnings } = await planServer(walSource)
+      const name = findDatabaseName(points) ?? context.config.discovered?.get(source)?.database
+      return { replay: replay && { ...replay, source, name }, isVerified, warnings, discardedTimeline }
     }
 
     const change = time === undefined && findClusterChange(history)
@@ -150,7 +160,7 @@ export async function withRecoveredDatabases<T>(
     const suspicions = context.isLastCommit
       ? await listSuspicions({ ...context, config }, remaining, result.recovered)
       : []
-    if (suspicions.length > 0) throw suspicionError(suspicions, sources)
+    if (suspicions.length > 0) throw suspicionError(suspicions, findLastCommit(sources, searches))
     return load(result)
   })
 }
@@ -178,17 +188,19 @@ function adviseAlternatives(error: HoldfastError, sources: readonly WalSource[])
 const getReplayKey = ({ base, timeline, stopTime, replaysAll, isDropped, oid }: ReplayPlan): string =>
   [base.source, base.id, timeline, stopTime, replaysAll, isDropped ? oid : ''].join()
 
+type RecoveryJob = ReplayJob & { temporary: TemporaryRepository; isLastCommit: boolean }
+
 /**
  * Fills `result`. At the last commit, a database with dumps that is gone gets neither a dump nor a failure.
  *
  * @returns The configuration with the sources that the searches have found.
  */
 async function replayAll(
-  job: ReplayJob & { temporary: TemporaryRepository; isLastCommit: boolean },
+  job: RecoveryJob,
   searches: readonly DatabaseSearch[],
   { sources, recovered, failures, warnings }: RecoveredDatabases,
 ): Promise<Config> {
-  const { temporary, isLastCommit } = job
+  const { isLastCommit } = job
   let { config } = job
   const report = (source: string) => ({
     ...job,
@@ -233,23 +245,12 @@ async function replayAll(
     sources.push(...(found?.sources ?? []))
 
     const recover = async (source: WalSource) => {
-      const { name, replay, choice } = source
-      if (replay.isDropped || (await hasDatabase(report(name), server, replay))) {
-        const options = { isLastCommit, fillsUnlogged: true }
-        recovered.set(name, await saveDatabase(report(name), temporary, { server, plan: replay }, options))
-      } else if (!isLastCommit && replay.oid !== undefined) {
-        const dropped = { ...replay, isDropped: true }
-        replays.push({ plan: dropped, shared: [{ ...source, replay: dropped }] })
-      } else if (!isLastCommit || !choice) {
-        const time = findDataTime(server, replay)
-        const isAbsent = !isLastCommit && Date.parse(time) >= Date.parse(replay.time)
-        const error = errors.notFound(`the server had no database of ${name} at ${time}`, {
-          object: name,
-          next: `repeat this command with a --time at which it existed. To go on without it, add --to ${name}=keep`,
-          details: { isAbsent },
-        })
-        failures.set(name, isAbsent ? error : adviseAlternatives(error, [source]))
-      }
+      const outcome = await recoverDatabase(report(source.name), server, source, sources)
+      if (outcome instanceof HoldfastError) failures.set(source.name, outcome)
+      else if (outcome === 'dropped') {
+        const dropped = { ...source.replay, isDropped: true }
+        if (!isLastCommit) replays.push({ plan: dropped, shared: [{ ...source, replay: dropped }] })
+      } else recovered.set(source.name, outcome)
     }
     for (const source of [...shared, ...(found?.sources ?? [])])
       await recover(source).catch((error) => failures.set(source.name, adviseAlternatives(toFailure(error), [source])))
@@ -261,6 +262,55 @@ async function replayAll(
   if (failure && recovered.size === 0)
     throw amendError(failure, { message: `Nothing was restored, because ${failure.message}` })
   return config
+}
+
+/**
+ * Dumps one database of a replayed server. Returns `dropped` if it is gone from there, or the reason why it is not
+ * restored.
+ *
+ * @param all - All databases that this run recovers.
+ */
+async function recoverDatabase(
+  job: RecoveryJob,
+  server: ReplayedServer,
+  source: WalSource,
+  all: readonly WalSource[],
+): Promise<RecoveredPoint | HoldfastError | 'dropped'> {
+  const { temporary, isLastCommit } = job
+  const { name, replay, choice, discardedTimeline } = source
+  const save = () => saveDatabase(job, temporary, { server, plan: replay }, { isLastCommit, fillsUnlogged: true })
+  if (await hasDatabase(job, server, replay)) return save()
+
+  const time = findDataTime(server, replay)
+  const missing = (reason: string, advice: string, isAbsent = true) =>
+    errors.notFound(reason, {
+      object: name,
+      next: `${advice}. To go on without it, add --to ${name}=keep`,
+      details: { isAbsent },
+    })
+  const absence = `the server had no database of ${name} at ${time}`
+  if (discardedTimeline !== undefined)
+    return missing(
+      `${absence}, and all its dumps are from writes that a failover discarded`,
+      `to restore one of them, add --point ${name}=${choice?.id ?? 'ID'}`,
+    )
+  if (isLastCommit && choice) return 'dropped'
+
+  // A renamed database must not come back twice.
+  const newName = await findReplayedName(job, server, replay)
+  if (newName && replay.name && newName !== replay.name) {
+    const renaming = `the database of ${name} was named ${newName} at ${time}`
+    const twin = all.find((other) => other.replay.base.source === replay.base.source && other.replay.name === newName)
+    if (twin) return missing(renaming, `its data belongs to the source ${twin.name}`)
+    const saved = await save()
+    return { ...saved, warnings: [...toWarnings('point-choice', renaming), ...saved.warnings] }
+  }
+  if (replay.isDropped) return save()
+  if (replay.oid !== undefined) return 'dropped'
+
+  const isAbsent = !isLastCommit && Date.parse(time) >= Date.parse(replay.time)
+  const error = missing(absence, 'repeat this command with a --time at which it existed', isAbsent)
+  return isAbsent ? error : adviseAlternatives(error, [source])
 }
 
 async function listSuspicions(
@@ -306,9 +356,17 @@ async function findShrink(
   return { problem, dumpId: found.heldId }
 }
 
-function suspicionError(suspicions: Suspicion[], sources: readonly WalSource[]): HoldfastError {
-  const ends = sources.map(({ replay }) => (!replay.isDropped && replay.completeAt) || replay.time)
-  const lastCommit = ends.sort().at(-1)
+/** Returns a time (ISO 8601) that includes the last stored commit of all servers, and is not needlessly later. */
+function findLastCommit(sources: readonly WalSource[], searches: readonly DatabaseSearch[]): string | undefined {
+  const plans = [...sources, ...searches].map(({ replay }) => replay).filter(({ isDropped }) => !isDropped)
+  const ends = sources.flatMap(({ replay: { base, time } }) => {
+    const known = plans.flatMap((plan) => (plan.base.source === base.source && plan.completeAt) || [])
+    return known.length > 0 ? known : time
+  })
+  return ends.sort().at(-1)
+}
+
+function suspicionError(suspicions: Suspicion[], lastCommit: string | undefined): HoldfastError {
   const problems = suspicions.map(({ source, problem }) => `${source} ${problem}`).join('; ')
   return errors.notReady(`Nothing was restored, because the last commit may be a mistake or an attack: ${problems}`, {
     object: suspicions[0]?.source,

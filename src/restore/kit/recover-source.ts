@@ -58,6 +58,8 @@ export interface PlannedSource {
   replay?: ReplayPlan
   /** With `replay`: true if a verification has replayed that WAL. */
   isVerified?: boolean
+  /** As in `RecoveryHistory`. */
+  discardedTimeline?: number
   /** The warnings about its route. */
   warnings?: Warning[]
   /** True if the source streams the WAL of other sources, and needs no restore once they are back. */

@@ -220,7 +220,8 @@ async function restoreSources(
   const after = await loadWithDatabases(recovered, config)
   const all = Object.entries({ ...after.sources, ...listWrittenSources(after) })
   const waiting = all.flatMap(([name, { awaitingRecovery }]) => (awaitingRecovery ? name : []))
-  const notes = [...results.notes, ...describeUnsearchedServers(servers, results)]
+  const lostWrites = servers.flatMap(({ walSource, notes = [] }) => (commands.has(walSource) ? notes : []))
+  const notes = [...lostWrites, ...results.notes, ...describeUnsearchedServers(servers, results)]
   return { sources, waiting, notes, warnings: [...warnings, ...warnOfUnknownDatabases(after)] }
 }
 

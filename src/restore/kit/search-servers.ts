@@ -18,6 +18,7 @@ export interface PlannedServer extends RoutePlan {
   walSource: string
   /** True if it has a server source that no earlier run has searched. */
   isUnsearched: boolean
+  notes?: string[]
 }
 
 /** The sources that wait for their recovery, in the order of restore, and their servers. */
@@ -63,7 +64,7 @@ export async function prepareSearches(
 ): Promise<{ searches: DatabaseSearch[]; results: SearchResults }> {
   const results: SearchResults = { config, targets: new Map(targets), found: {}, commands: new Map(), notes: [] }
   const searches: DatabaseSearch[] = []
-  for (const { walSource, replay, isUnsearched, ...route } of servers) {
+  for (const { walSource, replay, isUnsearched, isVerified, warnings } of servers) {
     if (!replay) continue
 
     // By default, a database goes where the others of its server go.
@@ -86,7 +87,7 @@ export async function prepareSearches(
         if (target !== undefined) results.targets.set(source, target)
         const step = await planPoint(config, source)
         const own = { ...replay, source, name: database, dumpId: step.choice?.id }
-        return { ...step, ...route, error: undefined, replay: own }
+        return { ...step, isVerified, warnings, error: undefined, replay: own }
       })
       return { config, sources }
     }

@@ -173,10 +173,10 @@ export async function restoreFromWal<T>(
       warnings: [],
     }
   }
-  if (route) result.notes.push(describeDefaultReplay(source, route.cause))
+  if (route) result.notes.push(describeDefaultReplay(source, route))
 
   const isLastCommit = target?.time === undefined
-  const moment = { time: target?.time ?? new Date().toISOString(), timeline: target?.timeline }
+  const moment = { time: target?.time ?? new Date().toISOString(), timeline: target?.timeline ?? route?.timeline }
   const request = { ...scope, ...moment, isLastCommit, isDropped: route?.cause === 'dropped' }
   const { replay: plan, warnings } = await createRoutePlanner(context)(history, request)
   result.warnings.push(...warnings)

@@ -147,12 +147,16 @@ export async function hasDatabase(job: ReplayJob, server: ReplayedServer, plan: 
   return found?.name === name && !found.isInvalid
 }
 
+/** Returns the name that the database of a plan has in a replayed server, or undefined if it is not there. */
+export const findReplayedName = async (job: ReplayJob, server: ReplayedServer, plan: ReplayPlan) =>
+  (await findDatabase(job, server, await resolveDatabaseName(job, plan), plan))?.name
+
 /** Like {@link replayServer}, but replays a second time, up to the drop, if the database turns out to be gone. */
 export async function replayDatabase(job: ReplayJob, plan: ReplayPlan): Promise<ReplayedServer> {
   const server = await replayServer(job, plan)
   if (plan.isDropped || plan.oid === undefined) return server
-  const found = await findDatabase(job, server, await resolveDatabaseName(job, plan), plan)
-  return found ? server : replayServer(job, { ...plan, isDropped: true })
+  const isThere = (await findReplayedName(job, server, plan)) !== undefined
+  return isThere ? server : replayServer(job, { ...plan, isDropped: true })
 }
 
 /** Identifies the new dump. With `fillsUnlogged`, its unlogged tables get their rows from the dump `plan.dumpId`. */

@@ -42,6 +42,8 @@ export function hadRows(
   { from, to }: { from: number; to: number },
 ): boolean {
   const later = changes.filter((change) => change.database === database && change.to > from && change.from <= to)
-  const states = [readContents(changes, from).get(database), ...later.map((change) => change.ids)]
+  // The first change describes the database since before the first backups.
+  const before = readContents(changes, Math.max(from, changes[0]?.to ?? 0)).get(database)
+  const states = [before, ...later.map((change) => change.ids)]
   return states.some((state) => formatIds(state) === formatIds(ids))
 }

@@ -168,10 +168,7 @@ const ACTIONS = {
 
     const end = choose(ends) ?? ''
     const ids = await restoreIds(day, source, source, '--time', end)
-
-    // The first window starts before the log.
-    const from = Math.max(Date.parse(end) - 2, day.changes[0]?.to ?? 0)
-    if (!hadRows(day.changes, source, ids, { from, to: from + 4 }))
+    if (!hadRows(day.changes, source, ids, { from: Date.parse(end) - 2, to: Date.parse(end) + 2 }))
       throw new Error(`restore ${source} --time ${end} gives ${formatIds(ids)}, which the log lacks for that time`)
   },
   /** A moment among lost writes needs a choice, and each choice gives its history. */
