@@ -15,12 +15,17 @@ export function createLeaseInterceptor<Generation extends { services: Services; 
   return {
     async execute(input, next) {
       // A reverted file must take effect at once, although each refused attempt extends the run's lease.
-      const call = splitRunContext((input.args[0] ?? {}) as { group?: string })
+      const call = splitRunContext((input.args[0] ?? {}) as { group?: string; source?: string })
       const isRefused = async ({ services }: Generation) =>
         (await findTargetChanges(services.config, type, call)).length > 0
       await generations.renewIf(run, isRefused)
 
-      // So must a correction after a failed step on a failover group. The guard keeps that run on its servers.
+      // A run may have taken its locks before this worker learned of its database.
+      const hasSource = ({ services }: Generation) => Object.hasOwn(services.config.sources, call.input.source ?? '')
+      await generations.renewIf(run, async (generation) => !hasSource(generation) && hasSource(generations.current))
+
+      // A correction after a failed step on a failover group must take effect too. The guard keeps that run on its
+      // servers.
       const releasesOnFailure = call.targets !== undefined && call.input.group !== undefined
       return generations.hold(run, (scope) => runScope.run(scope, next, input), { releasesOnFailure })
     },
