@@ -84,7 +84,14 @@ beforeAll(async () => {
   await site.cluster.query('create database young')
   await site.cluster.query('create table invoices as select 20 as id', 'young')
   await site.cli('apply')
-  await site.cli('backup', 'young')
+
+  // The worker knows the database at once, but may be taking its first backup.
+  const isDumped = async () => {
+    const { code, stderr } = await site.cli('backup', 'young')
+    if (code !== 0) expect(stderr).toContain('BUSY')
+    return code === 0
+  }
+  await until(isDumped, { timeoutMs: WAIT.timeout, everyMs: 1_000, label: 'the dump' })
   await site.cluster.query('insert into invoices values (21)', 'young')
   await insert(site.cluster, 4)
   await site.catchUp()
@@ -131,7 +138,7 @@ describe('after a failover that Holdfast did not run', { timeout: 300_000 }, () 
   it('a database from the lost writes does not count as dropped, and comes back with its last commit', async () => {
     await site.cli('apply')
     const { stdout } = await site.cli('status')
-    expect.soft(stdout).toContain('The database young is gone, and all its dumps are from writes that a failover')
+    expect.soft(stdout).toContain('the database young is gone, and all its dumps are from writes that a failover')
     expect.soft(await restore('young')).toEqual({ ids: [20, 21], warnings: [] })
     const preview = await site.cli('restore', 'young', '--in-place')
     expect.soft(preview.stdout + preview.stderr).toContain('its last commit on timeline 1 is restored')
