@@ -147,7 +147,7 @@ export async function hasDatabase(job: ReplayJob, server: ReplayedServer, plan: 
   return found?.name === name && !found.isInvalid
 }
 
-/** Returns the name that the database of a plan has in a replayed server, or undefined if it is not there. */
+/** Returns the name that the database of a plan has in a replayed server, or undefined if that server lacks it. */
 export const findReplayedName = async (job: ReplayJob, server: ReplayedServer, plan: ReplayPlan) =>
   (await findDatabase(job, server, await resolveDatabaseName(job, plan), plan))?.name
 
@@ -155,8 +155,8 @@ export const findReplayedName = async (job: ReplayJob, server: ReplayedServer, p
 export async function replayDatabase(job: ReplayJob, plan: ReplayPlan): Promise<ReplayedServer> {
   const server = await replayServer(job, plan)
   if (plan.isDropped || plan.oid === undefined) return server
-  const isThere = (await findReplayedName(job, server, plan)) !== undefined
-  return isThere ? server : replayServer(job, { ...plan, isDropped: true })
+  const exists = (await findReplayedName(job, server, plan)) !== undefined
+  return exists ? server : replayServer(job, { ...plan, isDropped: true })
 }
 
 /** Identifies the new dump. With `fillsUnlogged`, its unlogged tables get their rows from the dump `plan.dumpId`. */
