@@ -269,7 +269,8 @@ export async function restoreAndReplay(job: PhysicalRestoreJob, backup: Restorab
     if (stopAt) requireTargetReached(stopped, stopAt, newestSegment(listing, plan.timeline))
     if (stopAt && (await preloadLaterLibraries(job, instance, setup)))
       await restart({ ...job, signal }, instance, settings, stopped)
-    const position = { ...stopped, timeline: timelineAt(stopped.lsn, plan.timeline, listing.histories) }
+    const timeline = timelineAt(stopped.lsn, plan.timeline, listing.histories)
+    const position = { ...stopped, time: timeStop?.time ?? stopped.time, timeline }
     await writeFile(join(dir, STOP_FILE), JSON.stringify(position))
     if (job.promote && stopped.paused) {
       await promoteRestoredInstance(connection, signal)

@@ -26,6 +26,12 @@ import { type ArchivedWal, openSegmentReader } from './segment-reader.ts'
 export interface TimeStop extends Pick<RestoreOutput, 'stoppedEarly'> {
   lsn: string
   isInclusive?: boolean
+  /**
+   * With `isInclusive`: the time of that transaction record. PostgreSQL pauses before it notes that time, so that
+   * `pg_last_xact_replay_timestamp` still has the time of the previous transaction. See
+   * findings/postgres-inclusive-lsn-replay-time.sh.
+   */
+  time?: string
   /** Set if `stoppedEarly` is `clock-jump`. */
   warning?: Warning
 }
@@ -94,7 +100,8 @@ async function findLastTransaction(
     const replayed = last && last.lsn >= parseLsn(backupEnd) ? last.lsn : undefined
     if (!records) {
       // An exclusive target needs a further record, which may not follow the last transaction of the archive.
-      const end = replayed === undefined ? { lsn: backupEnd } : { lsn: formatLsn(replayed), isInclusive: true }
+      const end =
+        replayed === undefined ? { lsn: backupEnd } : { lsn: formatLsn(replayed), isInclusive: true, time: last?.time }
       if (acceptsEarlierEnd) return { ...end, stoppedEarly: 'end-of-wal' }
 
       // Windows and results end with the time of the last transaction, which they round up.

@@ -216,3 +216,15 @@ it('records a gap for a damaged segment if the server has only the WAL after it'
   expect(receiver.state.position?.firstWal).toSatisfy((wal: string) => wal > parseWalName(segment.name).name)
   expect(await listDamage()).toEqual([expect.stringContaining('has 0 bytes')])
 })
+
+it('reports the time of the last commit if the WAL ends before the target', async () => {
+  await streamRow()
+  const between = new Date().toISOString()
+  await streamRow()
+  const dir = source.scratch()
+  const to = { time: '2999-01-01T00:00:00Z', timeline: 1, acceptsEarlierEnd: true }
+  const { stoppedAt, stoppedEarly } = await source.driver.restore(contextFor(), full, source.artifacts, { dir, to })
+  await source.driver.destroy({ dir })
+  expect(stoppedEarly).toBe('end-of-wal')
+  expect(Date.parse(stoppedAt?.time ?? '')).toBeGreaterThanOrEqual(Date.parse(between))
+})
