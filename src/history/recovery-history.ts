@@ -57,7 +57,7 @@ export interface RecoveryHistory {
   abandonedWindows: HistoryWindow[]
   /** The writes that a failover or a restore in place has discarded, oldest first. */
   lostWrites: LostInterval[]
-  /** Set if all dumps of a database are from discarded writes: the timeline of the newest one. */
+  /** Set if all backups that have the database are from discarded writes: the timeline of its newest dump. */
   discardedTimeline?: number
   /** The periods (ISO 8601) whose WAL has passed a replay. Any other WAL is only stored. */
   replayed: { from: string; to: string }[]
@@ -111,16 +111,19 @@ export function buildHistory(input: HistoryInput): RecoveryHistory {
     server: { windows: ofServer, isBroken },
     abandonedWindows: keepOwn(keepIntact(wal ? listAbandonedWindows(wal) : [])),
     lostWrites: listLostIntervals([...points, ...(server?.points ?? [])], wal?.windows),
-    discardedTimeline: server && findDiscardedTimeline(points),
+    discardedTimeline: findDiscardedTimeline(input),
     mismatch: input.mismatch ?? findStoredMismatch(input),
     replayed: listReplayedPeriods(bases),
     walSeconds: estimateWalSeconds(input),
   }
 }
 
-function findDiscardedTimeline(dumps: readonly PointSummary[]): number | undefined {
-  const regular = dumps.filter(isRegularBackup).sort(newestFirst)
-  return regular.every(isAbandonedPoint) ? regular[0]?.position?.timeline : undefined
+function findDiscardedTimeline({ points, server }: HistoryInput): number | undefined {
+  if (!server) return undefined
+  const name = findDatabaseName(points)
+  const dumps = points.filter(isRegularBackup).sort(newestFirst)
+  const bases = server.points.filter(({ databases }) => databases?.some((database) => database.name === name))
+  return [...dumps, ...bases].every(isAbandonedPoint) ? dumps[0]?.position?.timeline : undefined
 }
 
 const byEnd = (a: HistoryWindow, b: HistoryWindow): number =>
@@ -245,7 +248,8 @@ function limitToDatabase(window: HistoryWindow, input: HistoryInput): HistoryWin
   return parts
 }
 
-function listSightings(window: HistoryWindow, { points, server, dropped, wal }: HistoryInput): Sighting[] {
+function listSightings(window: HistoryWindow, input: HistoryInput): Sighting[] {
+  const { points, server, dropped, wal } = input
   const { systemId } = window
   const name = findDatabaseName(points)
 
@@ -276,7 +280,7 @@ function listSightings(window: HistoryWindow, { points, server, dropped, wal }: 
   // A new cluster at the same address lacks the database too, although it was never dropped. So does a new timeline,
   // if the creation of the database was discarded.
   const newestCluster = wal?.clusterWithoutBackup ?? wal?.windows.at(-1)?.systemId
-  const isNeverDropped = systemId !== newestCluster || findDiscardedTimeline(points) !== undefined
+  const isNeverDropped = systemId !== newestCluster || findDiscardedTimeline(input) !== undefined
   if (!dropped || isNeverDropped || !sightings.some(({ exists }) => exists)) return sightings
   const lastSeen = dropped.lastSeenAt === undefined ? [] : [{ at: Date.parse(dropped.lastSeenAt), exists: true }]
   return [...sightings, ...lastSeen, { at: Date.parse(dropped.at), exists: false }]

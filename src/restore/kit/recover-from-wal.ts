@@ -9,6 +9,8 @@ import {
 } from '../../contract/wal-recovery.ts'
 import { amendError, errors, HoldfastError, hasErrorCode, messageOf } from '../../core/errors.ts'
 import { describeLostInterval, findForkTime } from '../../history/lost-writes.ts'
+import { isRegularBackup } from '../../core/points/ids.ts'
+import { newestFirst } from '../../core/points/selection-rules.ts'
 import type { DriverContext } from '../../core/progress.ts'
 import { parseShrinkThreshold } from '../../core/retention/shrink.ts'
 import { describeTableLoss, selectHoldingShrinks } from '../../core/retention/table-shrinks.ts'
@@ -73,7 +75,7 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
   }
 
   /** @throws TARGET_AMBIGUOUS if no time is given and the database exists in a new cluster. */
-  async function planSource(source: string): Promise<RoutePlan & Pick<PlannedSource, 'discardedTimeline'>> {
+  async function planSource(source: string): Promise<RoutePlan & Pick<PlannedSource, 'discardedDumpId'>> {
     const { walSource } = getTraits(getSourceConfig(context.config, source))
     if (walSource === undefined) return { warnings: await warnIfUnlinked(context, source) }
 
@@ -83,7 +85,8 @@ export function createWalPlanner(context: WalRecoveryContext, time: string | und
     if (points.length === 0 || discardedTimeline !== undefined) {
       const { replay, isVerified, warnings } = await planServer(walSource)
       const name = findDatabaseName(points) ?? context.config.discovered?.get(source)?.database
-      return { replay: replay && { ...replay, source, name }, isVerified, warnings, discardedTimeline }
+      const discardedDumpId = points.filter(isRegularBackup).sort(newestFirst)[0]?.id
+      return { replay: replay && { ...replay, source, name }, isVerified, warnings, discardedDumpId }
     }
 
     const change = time === undefined && findClusterChange(history)
@@ -277,7 +280,7 @@ async function recoverDatabase(
   all: readonly WalSource[],
 ): Promise<RecoveredPoint | HoldfastError | 'dropped'> {
   const { temporary, isLastCommit } = job
-  const { name, replay, choice, discardedTimeline } = source
+  const { name, replay, choice, discardedDumpId } = source
   const save = () => saveDatabase(job, temporary, { server, plan: replay }, { isLastCommit, fillsUnlogged: true })
   if (await hasDatabase(job, server, replay)) return save()
 
@@ -289,10 +292,10 @@ async function recoverDatabase(
       details: { isAbsent },
     })
   const absence = `the server had no database of ${name} at ${time}`
-  if (discardedTimeline !== undefined)
+  if (discardedDumpId !== undefined)
     return missing(
       `${absence}, and all its dumps are from writes that a failover discarded`,
-      `to restore one of them, add --point ${name}=${choice?.id ?? 'ID'}`,
+      `to restore the newest of them, add --point ${name}=${discardedDumpId}. Or choose a --time at which it existed`,
     )
   if (isLastCommit && choice) return 'dropped'
 

@@ -58,8 +58,8 @@ export interface PlannedSource {
   replay?: ReplayPlan
   /** With `replay`: true if a verification has replayed that WAL. */
   isVerified?: boolean
-  /** As in `RecoveryHistory`. */
-  discardedTimeline?: number
+  /** Set if all its dumps are from discarded writes: the ID of the newest one. */
+  discardedDumpId?: string
   /** The warnings about its route. */
   warnings?: Warning[]
   /** True if the source streams the WAL of other sources, and needs no restore once they are back. */

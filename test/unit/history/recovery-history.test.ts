@@ -188,3 +188,13 @@ describe('the default route', () => {
     expect(chooseDefaultRoute(history, { state: 'exists', systemId: 'new' }).kind).toBe(kind)
   })
 })
+
+describe('a database whose dumps are all from discarded writes', () => {
+  const points = [point(3, { fork: { state: 'abandoned' } as PointSummary['fork'] })]
+
+  it('belongs to the old timeline', () =>
+    expect(build({ points, bases: [point(1, { databases: [] })] }).discardedTimeline).toBe(1))
+
+  it('belongs to the new timeline too if a base backup from before the failover has it', () =>
+    expect(build({ points }).discardedTimeline).toBeUndefined())
+})
