@@ -9,6 +9,7 @@ import { formatWarning } from '../../src/core/warnings.ts'
 import { formatErrorChain } from '../error-chain.ts'
 import type { Cleanup } from '../quickstart/stack.ts'
 import { type Application, DATABASE, type Deployment } from './application.ts'
+import { compareReader } from './compare-reader.ts'
 import { type HoldfastCommands, startHoldfast, TARGET_SERVER } from './holdfast.ts'
 import { compareSnapshots, type Snapshot, takeSnapshot } from './oracle.ts'
 import { addPaddingTable, createDatabase, createOwner, NEW_ROLE, prepareRoles, ROLE, startCluster } from './servers.ts'
@@ -65,6 +66,13 @@ export async function runApplication(application: Application, context: RunConte
   await mkdir(original.dir)
   await step('create the database', () => application.create(original))
   await addPaddingTable(source)
+  await step('compare the reader with pg_dump', async () => {
+    const connection = `${source.connection(DATABASE)} user=backup`
+    const { readTables, differences } = await compareReader({ connection, binDir: source.binDir }, signal)
+    if (differences.length > 0) throw new Error(`the rows of these tables differ: ${differences.join(', ')}`)
+    if (readTables === 0) throw new Error('the reader has read no table')
+    context.say(`the reader has stored ${readTables} tables like pg_dump`)
+  })
   const roles = await prepareRoles(source, target)
 
   const options = {

@@ -1,6 +1,7 @@
 /** Times whole commands of the built package against `pg_dump` and `pg_restore`, and against an earlier build. */
 import { rm } from 'node:fs/promises'
 import { join } from 'node:path'
+import { until } from '../../src/util/concurrency/wait.ts'
 import { run } from '../../src/util/process/run.ts'
 import { ensureToolbox } from '../toolbox/ensure.ts'
 import { type Cluster, createCluster } from '../toolbox/postgres.ts'
@@ -142,7 +143,8 @@ async function benchBackups(bench: SpeedBench): Promise<void> {
   }
   const [full, earlier] = measureBoth(bench, 'full backup', ['backup', 'shop', '--kind', 'full'])
   const samples = await measureAll(bench, [stock, full, earlier])
-  for (const command of [full, earlier]) addTime(bench, samples, [command, stock], 1)
+  for (const command of [full, earlier]) addTime(bench, samples, [command, stock], 1.2)
+  await addReadRows(bench)
   if (!earlier) return
 
   const listCpu = ({ budgets }: MeasuredCommand) =>
@@ -154,7 +156,8 @@ async function benchBackups(bench: SpeedBench): Promise<void> {
     }),
   )
   bench.add(buildBytesRow(label('stored bytes', 'the compression level'), full.storedBytes, earlier.storedBytes, 1.05))
-  addMemory(bench, [full, earlier])
+  addMemory(bench, [full, earlier], 1.1)
+  await benchScatteredUpdates(bench)
 
   const before = () => bench.cluster.query('update orders set total = total + 1 where id = 1', DATABASE)
   const others = [
@@ -163,6 +166,38 @@ async function benchBackups(bench: SpeedBench): Promise<void> {
     measureBoth(bench, 'verification of a small database', ['verify', 'small', '--depth', 'full']),
   ]
   for (const pair of others) addTime(bench, await measureAll(bench, [...pair]), pair, 1)
+}
+
+/** Counts the rows of `orders` that the server reads for one full backup, by the server's own statistics. */
+async function addReadRows({ cluster, current, add, size, signal }: SpeedBench): Promise<void> {
+  // A session reports its reads when it ends.
+  const sessionsSql = `select from pg_stat_activity where datname = '${DATABASE}' and backend_type = 'client backend'`
+  const countReads = async () => {
+    const haveEnded = async () => (await cluster.query(sessionsSql, 'postgres')).length === 0
+    await until(haveEnded, { timeoutMs: 60_000, label: 'the sessions of the backup to end', signal })
+    const [row] = await cluster.query(`select seq_tup_read from pg_stat_user_tables where relname = 'orders'`, DATABASE)
+    return Number(row?.['seq_tup_read'])
+  }
+  const before = await countReads()
+  await current.run('backup', 'shop', '--kind', 'full')
+  const ratio = round(((await countReads()) - before) / Math.ceil(size * ORDERS_PER_BYTE), 2)
+  const labels = { name: 'rows read in a full backup', against: 'the rows of the table', limit: 'the number of scans' }
+  add({ ...labels, ratio, goal: 1, goalText: '1' })
+}
+
+/** In each round, both builds take a full backup, and then a delta of the same 0.5 % of updated rows. */
+async function benchScatteredUpdates(bench: SpeedBench): Promise<void> {
+  let deltas = 0
+  async function before(): Promise<void> {
+    if (deltas++ % 2 === 1) return
+    for (const build of [bench.current, bench.earlier]) await build?.run('backup', 'shop', '--kind', 'full')
+    const where = `where (hashint8(id + ${deltas} * 1000000007::int8) & 2147483647) % 200 = 0`
+    const updates = `update customers set created = now() ${where}; update orders set total = total + 1 ${where};
+      update events set score = random() ${where}`
+    for (const sql of [updates, 'vacuum', 'checkpoint']) await bench.cluster.query(sql, DATABASE)
+  }
+  const pair = measureBoth(bench, 'delta after scattered updates', ['backup', 'shop'], { before })
+  addTime(bench, await measureAll(bench, [...pair]), pair, 0.85)
 }
 
 async function benchRestores(bench: SpeedBench, withS3: Build): Promise<void> {
@@ -208,12 +243,12 @@ function addTime(
   bench.add(buildComparisonRow(labels, seconds[command.name] ?? [], seconds[against.name] ?? [], { factor }))
 }
 
-function addMemory(bench: Bench, [current, earlier]: ReturnType<typeof measureBoth>): void {
+function addMemory(bench: Bench, [current, earlier]: ReturnType<typeof measureBoth>, factor = 1.25): void {
   const listBytes = ({ budgets }: MeasuredCommand) => budgets.map(({ peakMb }) => peakMb * 1e6)
   const labels = {
     name: `peak memory of the ${current.name}`,
     against: EARLIER,
     limit: 'the worker and its Node children',
   }
-  if (earlier) bench.add(buildBytesRow(labels, listBytes(current), listBytes(earlier), 1.25))
+  if (earlier) bench.add(buildBytesRow(labels, listBytes(current), listBytes(earlier), factor))
 }

@@ -26,6 +26,7 @@ const DATA_LOSS_GUARDS = [
   'drivers/postgres-logical/postgres-logical-migrations',
   'drivers/postgres-logical/postgres-logical-parallel',
   'drivers/postgres-logical/postgres-other-server',
+  'drivers/postgres-logical/postgres-reader',
   'drivers/postgres-logical/postgres-server-copy',
   'drivers/postgres-logical/postgres-skip-pages',
   'drivers/postgres-logical/postgres-standby-age',

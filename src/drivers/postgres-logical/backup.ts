@@ -20,7 +20,6 @@ import {
   withClient,
 } from '../../postgres/connection/client.ts'
 import { EXTENSIONS } from '../../postgres/extensions.ts'
-import { isBehindPooler } from '../../postgres/connection/poolers.ts'
 import { resolveDumpPrograms } from '../../postgres/programs.ts'
 import {
   type RecordedSettings,
@@ -62,7 +61,7 @@ import {
   startScriptDump,
   storeGlobals,
 } from '../../postgres/dump/pg-dump.ts'
-import { ParallelStartError, planTableGroups, startParallelDump } from './dump/parallel-dump.ts'
+import { divideTables, type ParallelDump, ParallelStartError, startParallelDump } from './dump/parallel-dump.ts'
 import { severalServersError, translateDumpError } from './dump/pg-dump-errors.ts'
 import { planPages } from './pages/plan-pages.ts'
 import {
@@ -206,7 +205,7 @@ async function backUpSnapshot(
     if (config.tables?.length && selectsOnlyViews(selection.relations))
       warnings.push({ id: 'left-out', message: ONLY_VIEWS_WARNING })
     const job: DumpJob = { ...backup, signal, binDir, info, snapshot, selection: selection.dump, onWarning }
-    const { dump, pages, isParallel } = await startReading(monitor, job, selection.relations, backup.pagesObstacle)
+    const { dump, finishDump, ...plan } = await startReading(monitor, job, selection.relations, backup.pagesObstacle)
     // Read while pg_dump starts, so that its locks are not delayed.
     const schema = readSchemaSnapshot(reader)
     const schemaRead = Promise.allSettled([schema])
@@ -218,11 +217,11 @@ async function backUpSnapshot(
     }
     const lockAndStoreExtras = async () => {
       const tables = await dump.locked()
-      await pages.lock?.()
       const columns = await schema.then(() => readLockedColumns(reader, tables))
       await requireUnchangedSchema(monitor, await schema, tables)
+      dump.checkColumns?.(columns)
       isReleased = true
-      await Promise.all([pages.lock || closeSession(monitor), dump.release(true)])
+      await Promise.all([plan.hasPageSessions || closeSession(monitor), dump.release(true)])
       settings.database = await readDatabaseProperties(reader)
       const stored = await storeExtraParts(job, { reader, schema: await schema, omissions, settings }, extend).catch(
         failAttempt,
@@ -236,15 +235,13 @@ async function backUpSnapshot(
         candidates: await listOmissionCandidates(reader),
       }
     }
-    // The locks of the session for pages end with the dump. They must not last until the other parts are stored.
-    const finishDump = async () => ({ ...(await dump.finished), pageReport: await pages.finish() })
     // Await every task even after a failure. Otherwise its process could use the files of the next snapshot.
     const tasks = [lockAndStoreExtras, finishDump] as const
     const stop = () => schemaRead.then(() => stopDump(job, failed, dump))
     const [extras, dumped] = await runAllOrStop(tasks, stop).catch(async (cause: unknown) => {
       if (isReleased || backup.signal.aborted) throw cause
       if (translateError(cause, connection) !== cause) throw cause
-      if (isParallel || (pages.lock && !asSchemaChange(cause)))
+      if (plan.isParallel || (plan.hasPageSessions && !asSchemaChange(cause)))
         throw new ParallelStartError('the parallel dump did not start', { cause })
       // A change can also make pg_dump fail, for example because a column is missing.
       const selected = selection.relations.filter(isSelected).map(({ oid }) => oid)
@@ -347,7 +344,7 @@ function selectsOnlyViews(relations: readonly SourceRelation[]): boolean {
   return selected.length > 0 && selected.every(({ kind }) => kind === 'v' || kind === 'm')
 }
 
-/** Divides the tables between the pg_dump processes and the session for pages, and starts them. */
+/** Divides the tables between the pg_dump processes and the page sessions, and starts them. */
 async function startReading(
   monitor: Client,
   job: DumpJob,
@@ -359,13 +356,18 @@ async function startReading(
       ? cause
       : new ParallelStartError('the session for pages did not start', { cause })
   })
-  const skipped = new Set(pages.skipper?.relations)
-  const dumped = relations.filter((table) => !skipped.has(table))
-  // The free connections of a pool are unknown.
-  const groups = isBehindPooler(job.connection) ? [] : await planTableGroups(monitor, job, dumped)
-  const dump =
-    groups.length > 0 || pages.skipper ? startParallelDump(monitor, job, groups, pages) : startDump(job, pages.recorder)
-  return { dump, pages, isParallel: groups.length > 0 }
+  const division = await divideTables(monitor, job, relations, pages.reading?.tables)
+  const { groups, sessions } = division
+  const dump: ParallelDump =
+    groups.length + sessions.length > 0 ? startParallelDump(monitor, job, division, pages) : startDump(job)
+
+  const hasPageSessions = sessions.length > 0
+  async function finishDump() {
+    const dumped = await dump.finished
+    if (hasPageSessions) await closeSession(monitor)
+    return { ...dumped, pageReport: pages.finish() }
+  }
+  return { dump, finishDump, hasPageSessions, isParallel: groups.length > 0 }
 }
 
 const translateError = (error: unknown, connection: string) =>

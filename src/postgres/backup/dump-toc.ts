@@ -294,16 +294,64 @@ export function addDataEntries(archives: readonly Buffer[]): { contents: Buffer;
   return { contents: Buffer.concat([main.header, encodeNumber(entries.length), ...entries]), ids: [new Map(), ...ids] }
 }
 
-/** Returns, for each of the IDs, a table of contents that has only the entry with that ID. */
-export function isolateEntries(contents: Buffer, ids: readonly number[]): Map<number, Buffer> {
-  if (ids.length === 0) return new Map()
-  const { header, entries } = splitToc(contents)
-  const wanted = new Set(ids)
-  return new Map(
-    entries
-      .filter(({ id }) => wanted.has(id))
-      .map(({ id, bytes }) => [id, Buffer.concat([header, encodeNumber(1), bytes])]),
-  )
+/**
+ * Returns a table of contents for `addDataEntries`, with the TABLE DATA entries that pg_dump would write for some of the
+ * tables that `contents` defines.
+ *
+ * @param tables - `columns` are quoted as by the server. All names must be ASCII, unless the archive is in UTF-8.
+ * @see `dumpTableData` in pg_dump.c, and `WriteToc` in pg_backup_archiver.c.
+ */
+export function createDataEntries(
+  contents: Buffer,
+  tables: readonly { oid: number; columns: readonly string[] }[],
+): Buffer {
+  const { header, minor, entries } = splitToc(contents)
+  const definitions = new Map(entries.filter(({ kind }) => kind === 'TABLE').map((entry) => [entry.oid, entry]))
+
+  // A pg_dump that is newer than the server knows more keywords, and the server of a restore may know them too.
+  const listKeywords = ({ sql }: TocEntry) => Array.from(sql.matchAll(/^ {4}"([a-z_]+)" /gm), ([, name]) => name)
+  const keywords = new Set([...definitions.values()].flatMap(listKeywords))
+  const quoteKeyword = (name: string) => (keywords.has(name) ? `"${name}"` : name)
+
+  const added = tables.map(({ oid, columns }) => {
+    const table = definitions.get(oid)
+    const name = /^DROP TABLE (.+);\n$/s.exec(table?.drop ?? '')?.[1]
+    if (!table || !name) throw new Error(`the main archive does not define the table with the OID ${oid}`)
+    return encodeDataEntry(table, `COPY ${name} (${columns.map(quoteKeyword).join(', ')}) FROM stdin;\n`, minor)
+  })
+  return Buffer.concat([header, encodeNumber(added.length), ...added])
+}
+
+/** The number -1, which stands for a text that is absent. */
+const NULL_TEXT = Buffer.of(1, 1, 0, 0, 0)
+const DATA_SECTION = 3
+/** pg_dump's `K_OFFSET_POS_NOT_SET`. */
+const OFFSET_IS_UNKNOWN = 1
+
+const encodeText = (text: string): Buffer => Buffer.concat([encodeNumber(Buffer.byteLength(text)), Buffer.from(text)])
+
+/** Encodes the entry for the rows of a table. It has the ID of the table's entry, and no dependencies. */
+function encodeDataEntry({ id, bytes }: TocEntry & { bytes: Buffer }, copy: string, minor: number): Buffer {
+  // The names are copied as bytes, because the owner's name may be in any encoding.
+  const cursor = createCursor(bytes, 2 * NUMBER_BYTES)
+  const readTexts = (length: number) =>
+    Array.from({ length }, () => {
+      const start = cursor.at
+      cursor.text()
+      return bytes.subarray(start, cursor.at)
+    })
+  const oidAndName = readTexts(4).slice(1, 3)
+  cursor.number()
+  const schema = readTexts(6).slice(3, 4)
+  if (minor >= 16) cursor.number()
+  const ownerAndFlag = readTexts(2)
+
+  return Buffer.concat([
+    ...[encodeNumber(id), encodeNumber(1), encodeText('0'), ...oidAndName],
+    ...[encodeText('TABLE DATA'), encodeNumber(DATA_SECTION), NULL_TEXT, NULL_TEXT, encodeText(copy)],
+    ...[...schema, NULL_TEXT, NULL_TEXT, ...(minor >= 16 ? [encodeNumber(0)] : []), ...ownerAndFlag],
+    ...[NULL_TEXT, Buffer.of(OFFSET_IS_UNKNOWN), Buffer.alloc(OFFSET_BYTES)],
+  ])
 }
 
 /** Returns the entries of a complete table of contents. */
@@ -366,7 +414,7 @@ function splitToc(contents: Buffer) {
     )
     return { ...entry, bytes: contents.subarray(start, cursor.at) }
   })
-  return { header, entries }
+  return { header, minor: archive.minor, entries }
 }
 
 const READ_CHUNK_BYTES = 1024 * 1024

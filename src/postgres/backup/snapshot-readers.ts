@@ -1,5 +1,5 @@
 /** Opens read-only sessions that share one exported snapshot, and reports their lock timeouts. */
-import { errors, messageOf } from '../../core/errors.ts'
+import { errors, type HoldfastError, messageOf } from '../../core/errors.ts'
 import {
   type Client,
   closeSession,
@@ -60,18 +60,24 @@ export async function withReaders<T>(
   } catch (cause) {
     const conflict = [cause, ...endings].find(isRecoveryConflict)
     if (!conflict) throw cause
-    const server = describeConnection(connection)
-    throw errors.sourceLocked(
-      `Cannot read ${server}: the standby cancelled the session to replay WAL: ${messageOf(conflict)}`,
-      {
-        object: server,
-        cause,
-        next: 'on the standby, set hot_standby_feedback = on, or raise max_standby_streaming_delay and max_standby_archive_delay; or back up the primary',
-      },
+    throw recoveryConflictError(
+      connection,
+      `the standby cancelled the session to replay WAL: ${messageOf(conflict)}`,
+      cause,
     )
   } finally {
     await Promise.all(clients.map(closeSession))
   }
+}
+
+/** Returns the SOURCE_LOCKED error for a session that was in the way of a standby's replay. */
+export function recoveryConflictError(connection: string, reason: string, cause: unknown): HoldfastError {
+  const server = describeConnection(connection)
+  return errors.sourceLocked(`Cannot read ${server}: ${reason}`, {
+    object: server,
+    cause,
+    next: 'on the standby, set hot_standby_feedback = on, or raise max_standby_streaming_delay and max_standby_archive_delay; or back up the primary',
+  })
 }
 
 /**
@@ -82,25 +88,30 @@ const isRecoveryConflict = (error: unknown): boolean =>
   (error as { code?: string } | undefined)?.code === '40001' || /conflict with recovery/.test(messageOf(error))
 
 /** Opens one read-only session, in the exported `snapshot` or else in a new one. The caller closes it. */
-export async function openReader(
+async function openReader(
   connection: string,
   options: ConnectOptions & { snapshot?: string; lockWaitMs?: number },
 ): Promise<Client> {
   options.signal?.throwIfAborted()
   const client = await connect(connection, options)
   try {
-    // A snapshot can be imported only before the first query, and SHOW does not count as a query.
-    const settings = readerSettings(
-      Number(await queryValue(client, 'show server_version_num')),
-      options.lockWaitMs ?? 60_000,
-    )
-    await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
-    if (options.snapshot) await importSnapshot(client, options.snapshot)
+    await beginReading(client, options)
     return client
   } catch (error) {
     await closeSession(client)
     throw error
   }
+}
+
+/** Starts a read-only transaction in a new session, in the exported `snapshot` or else in a new one. */
+export async function beginReading(
+  client: Client,
+  { snapshot, lockWaitMs = 60_000 }: { snapshot?: string; lockWaitMs?: number },
+): Promise<void> {
+  // A snapshot can be imported only before the first query, and SHOW does not count as a query.
+  const settings = readerSettings(Number(await queryValue(client, 'show server_version_num')), lockWaitMs)
+  await client.query([BEGIN, ...settings.map((setting) => `set local ${setting}`)].join('; '))
+  if (snapshot) await client.query(`set transaction snapshot '${snapshot.replaceAll("'", '')}'`)
 }
 
 /**
@@ -116,10 +127,6 @@ function readerSettings(version: number, lockWaitMs: number): string[] {
     ...(version >= 140_000 ? ['client_connection_check_interval = 2000'] : []),
     ...(version >= 170_000 ? ['transaction_timeout = 0'] : []),
   ]
-}
-
-async function importSnapshot(client: Client, snapshot: string): Promise<void> {
-  await client.query(`set transaction snapshot '${snapshot.replaceAll("'", '')}'`)
 }
 
 /**

@@ -9,6 +9,7 @@ import { type ConnectionParams, resolveParameters } from './connection-parameter
 import { describeConnection, formatConnection, parseConnection, withDatabase } from './conninfo.ts'
 import { findPassword } from './password-file.ts'
 import { recordPooler, requireSessionMode } from './poolers.ts'
+import { withReadBuffer } from './read-buffer.ts'
 import { needsSelection, type SelectionOptions, selectServerWith, type ServerState } from './select-server.ts'
 import {
   beginPooledSession,
@@ -57,6 +58,8 @@ export interface ConnectOptions {
   isReplication?: boolean
   /** Opens a WAL sender that belongs to no database, with this `wal_sender_timeout`. */
   physicalReplication?: { timeout: string }
+  /** If true, the session can run `copyOut`. */
+  hasReadBuffer?: boolean
   timeoutMs?: number
   /** Signal that closes the session's socket when aborted, even during a query. */
   signal?: AbortSignal
@@ -181,7 +184,10 @@ export async function prepareThreadConnection(connection: string): Promise<strin
 }
 
 /** Like {@link connect}, with the result of `prepareThreadConnection`. */
-export function connectPrepared(connection: string, options: Pick<ConnectOptions, 'signal'>): Promise<Client> {
+export function connectPrepared(
+  connection: string,
+  options: Pick<ConnectOptions, 'signal' | 'hasReadBuffer'>,
+): Promise<Client> {
   const { holdfast_tunnel: port } = parseConnection(connection)
   return connectToServer(connection, options, port ? { host: '127.0.0.1', port: Number(port) } : undefined)
 }
@@ -203,11 +209,7 @@ async function connectToServer(
   }
   const timeoutMs = config.connectionTimeoutMillis
   const open = (startup: string | undefined, begin?: BeginSession) =>
-    openSession(
-      params,
-      { ...config, options: startup },
-      { signal: options.signal, server: describeConnection(connection), begin },
-    )
+    openSession(params, { ...config, options: startup }, { ...options, server: describeConnection(connection), begin })
   if (options.physicalReplication) return open(`-c wal_sender_timeout=${options.physicalReplication.timeout}`)
   if (options.isPooled || options.isReplication) return open(params === given ? undefined : params['options'])
   try {
@@ -238,14 +240,15 @@ type BeginSession = (client: Client) => Promise<void>
 async function openSession(
   params: ConnectionParams,
   config: pg.ClientConfig,
-  options: { signal: AbortSignal | undefined; server: string; begin: BeginSession | undefined },
+  options: Pick<ConnectOptions, 'signal' | 'hasReadBuffer'> & { server: string; begin: BeginSession | undefined },
 ): Promise<Client> {
   let failure: unknown
   for (const ssl of await listTlsOptions(params)) {
     const sslnegotiation = ssl && params['sslnegotiation'] === 'direct' ? 'direct' : 'postgres'
-    const client = new pg.Client({
+    const client: Client = new pg.Client({
       ...config,
       ssl,
+      ...(options.hasReadBuffer && withReadBuffer(ssl, () => client.connection.stream)),
       sslnegotiation,
       enableChannelBinding: Boolean(ssl) && params['channel_binding'] !== 'disable',
     })

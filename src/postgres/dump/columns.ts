@@ -10,8 +10,8 @@ import { matchQuoting } from '../sql/sql-text.ts'
 import { equalCheck } from '../../driver-kit/checks.ts'
 import { unquoteKeywords } from '../../core/sql-lexer.ts'
 
-/** All names are quoted for SQL. */
-interface Column {
+/** A column of a table. All names are quoted for SQL. */
+export interface Column {
   table: string
   name: string
   /** Empty for a partition, which pg_dump creates with all its columns. */

@@ -1,6 +1,5 @@
 /** Cuts the data of a pg_dump archive into chunks and segments, and measures it. This is all the work for each row. */
 import type { DumpBlock } from '../../core/records/schemas.ts'
-import type { RowDigest } from '../verify/row-digest.ts'
 import type { ChunkCutter } from '../../repository/delta/chunk-cutter.ts'
 import type { SplitSizes } from '../dump-config.ts'
 import type { ArchiveReader, ArchiveVisitor, DumpStats } from './measure-archive.ts'
@@ -9,19 +8,6 @@ export interface CutPlan {
   sizes: SplitSizes
   /** Nothing is written unless the archive has this much data. */
   minBytes: number
-  /** The dump IDs of the tables for `recordRows`. */
-  recordedIds: readonly number[]
-}
-
-/** Three numbers for each row: the length of its COPY text in bytes, and the two sums of its table's digest after it. */
-export type RowLog = Uint32Array<ArrayBuffer>
-
-export interface CutReceiver {
-  cutter: ChunkCutter
-  /** Receives consecutive rows of the table with a dump ID. */
-  recordRows(id: number, rows: RowLog): void
-  /** Resolves when more data can be accepted. */
-  drain(): Promise<unknown>
 }
 
 export interface ArchiveCut {
@@ -34,66 +20,29 @@ export interface ArchiveCut {
 /**
  * Reads an archive to its end.
  *
+ * @param drain - Resolves when `cutter` can accept more data.
  * @throws PROCESS_FAILED if it is truncated.
  */
 export async function cutArchive(
   archive: ArchiveReader,
-  { sizes, minBytes, recordedIds }: CutPlan,
-  { cutter, recordRows, drain }: CutReceiver,
+  { sizes, minBytes }: CutPlan,
+  cutter: ChunkCutter,
+  drain: () => Promise<unknown> | undefined,
 ): Promise<ArchiveCut> {
   const splitter = createSplitter(cutter, sizes, minBytes)
   const chunker = createRowChunker(cutter, splitter.add)
-  let logger: RowLogger | undefined
   const visitor: ArchiveVisitor = {
     pause: chunker.pause,
-    begin(kind, id, digest) {
-      splitter.begin(kind, id)
-      logger = recordedIds.includes(id) ? new RowLogger(digest, (rows) => recordRows(id, rows)) : undefined
-    },
-    row(chunk, from, to, hash) {
-      chunker.row(chunk, from, to, hash)
-      logger?.add(to - from, hash >= 0)
-    },
+    begin: splitter.begin,
+    row: chunker.row,
     objects: (bytes) => splitter.add({ bytes, isOpaque: true, endsChunk: false }),
     end() {
       chunker.end()
       splitter.end()
-      logger?.flush()
     },
   }
   for await (const _ of archive.read(visitor)) await drain()
   return { blocks: splitter.blocks, small: splitter.finish(), stats: archive.measure() }
-}
-
-const ROWS_PER_LOG = 16_384
-
-/** Writes the `RowLog` of one table. */
-class RowLogger {
-  readonly #digest: RowDigest
-  readonly #send: (rows: RowLog) => void
-  readonly #log = new Uint32Array(3 * ROWS_PER_LOG)
-  #filled = 0
-  #rowBytes = 0
-
-  constructor(digest: RowDigest, send: (rows: RowLog) => void) {
-    this.#digest = digest
-    this.#send = send
-  }
-
-  add(bytes: number, endsRow: boolean): void {
-    this.#rowBytes += bytes
-    if (!endsRow) return
-    this.#log[this.#filled++] = this.#rowBytes
-    this.#log[this.#filled++] = this.#digest.sumOne
-    this.#log[this.#filled++] = this.#digest.sumTwo
-    this.#rowBytes = 0
-    if (this.#filled === this.#log.length) this.flush()
-  }
-
-  flush(): void {
-    this.#send(this.#log.slice(0, this.#filled))
-    this.#filled = 0
-  }
 }
 
 /** Consecutive bytes of one archive entry. */

@@ -2,10 +2,11 @@
 import { on } from 'node:events'
 import { Worker } from 'node:worker_threads'
 import { errors } from '../../core/errors.ts'
-import type { ChunkBatch, ChunkSettings } from '../../repository/delta/chunk-cutter.ts'
+import type { ChunkSettings } from '../../repository/delta/chunk-cutter.ts'
+import { type ChunkMessage, receiveChunks } from '../../repository/delta/chunk-port.ts'
 import type { ChunkWriter } from '../../repository/delta/chunk-writer.ts'
 import type { ProgramOutput } from '../../util/process/read-output.ts'
-import type { ArchiveCut, CutPlan, CutReceiver, RowLog } from './cut-archive.ts'
+import type { ArchiveCut, CutPlan } from './cut-archive.ts'
 import type { ArchiveReader } from './measure-archive.ts'
 
 /** The archive consists of `head`, followed by the content of the pipe `fd`. */
@@ -16,10 +17,9 @@ export interface CutterInput {
   plan: CutPlan
 }
 
-/** A message of the thread. It must get the block of each batch back. */
+/** A message of the thread. */
 export type CutterMessage =
-  | { kind: 'chunks'; batch: ChunkBatch }
-  | { kind: 'rows'; id: number; rows: RowLog }
+  | ChunkMessage
   | { kind: 'end'; result: ArchiveCut }
   | { kind: 'failure'; message: string; isTruncated: boolean }
 
@@ -34,20 +34,16 @@ const PROGRAM = new URL('./cut-archive-program.ts', import.meta.url)
 export async function cutInThread(
   { contents, unread, entries }: ArchiveReader,
   plan: CutPlan,
-  { cutter, recordRows, drain }: CutReceiver & { cutter: ChunkWriter },
+  writer: ChunkWriter,
   output: ProgramOutput,
 ): Promise<ArchiveCut> {
-  const workerData: CutterInput = { head: [contents, unread], fd: output.detach(), settings: cutter.settings, plan }
+  const workerData: CutterInput = { head: [contents, unread], fd: output.detach(), settings: writer.settings, plan }
   const thread = new Worker(PROGRAM, { workerData, execArgv: [] })
   const fail = (message: string) => errors.processFailed(message, { object: 'pg_dump' })
   try {
     for await (const [message] of on(thread, 'message', { close: ['exit'] }) as AsyncIterable<[CutterMessage]>) {
-      if (message.kind === 'rows') recordRows(message.id, message.rows)
-      else if (message.kind === 'chunks') {
-        cutter.addChunks(message.batch)
-        thread.postMessage(message.batch.block, [message.batch.block])
-        await drain()
-      } else {
+      if (message.kind === 'chunks') await receiveChunks(writer, message, thread)
+      else {
         // The output also ends if pg_dump fails, possibly between two tables.
         if (message.kind === 'end' || message.isTruncated) await output.chain.done
         if (message.kind === 'failure') throw fail(message.message)

@@ -48,9 +48,8 @@ type ParserState = 'block' | 'entry' | 'rows' | 'object' | 'content'
  * it keeps.
  */
 export interface ArchiveVisitor {
-  /** Called when the data of an archive entry, such as a table, begins. `kind` is pg_dump's block type, and `id` is the entry's dump ID.
-   * For a table, `digest` has the rows that the visitor has received. */
-  begin(kind: number, id: number, digest: RowDigest): void
+  /** Called when the data of an entry begins. `kind` is pg_dump's block type, and `id` is the entry's dump ID. */
+  begin(kind: number, id: number): void
   /**
    * Receives a row of COPY text, or a part of it, from `from` up to but excluding `to`. The end marker arrives as a
    * part that never ends.
@@ -188,7 +187,7 @@ function createBlockParser({ tables, objects }: DataDigests, visitor?: ArchiveVi
       readNumber(value)
       if (before === 'entry') {
         if (kind === BLOCK_LARGE_OBJECTS) from = at
-        visitor?.begin(kind, value, table)
+        visitor?.begin(kind, value)
       } else if (state === 'block') {
         if (from >= 0) visitor?.objects(chunk.subarray(from, at))
         visitor?.end()

@@ -18,7 +18,7 @@ import { getSplitSizes, type LogicalSourceConfig } from '../dump-config.ts'
 import type { DatabaseInfo } from './database-info.ts'
 import { type ArchiveReader, openArchive } from './measure-archive.ts'
 import { MIN_PARALLEL_BYTES } from './parallel-limits.ts'
-import { type ArchiveRecorder, type StoredArchive, storeArchive } from './store-archive.ts'
+import { type StoredArchive, storeArchive } from './store-archive.ts'
 
 /** The settings that all dumps of one snapshot share. */
 export interface PgDumpOptions extends Pick<Job<LogicalSourceConfig>, 'config' | 'connection'> {
@@ -62,19 +62,21 @@ export interface DumpPart {
   tables: string[]
 }
 
-/** Returns the options that all archives of a backup share. A small database does not repay the start of a thread. */
-export function selectStoreOptions({ sink, config, info }: DumpJob, output: ProgramOutput) {
-  const isLarge = info.bytes >= 2 * (config.minParallelBytes ?? MIN_PARALLEL_BYTES)
-  return { sink, sizes: getSplitSizes(config), output: isLarge ? output : undefined }
+/** Returns false for a small database, which does not repay the start of a thread. */
+export const isWorthThreads = ({ config, info }: DumpJob): boolean =>
+  info.bytes >= 2 * (config.minParallelBytes ?? MIN_PARALLEL_BYTES)
+
+/** Returns the options that all archives of a backup share. */
+export function selectStoreOptions(job: DumpJob, output: ProgramOutput) {
+  return { sink: job.sink, sizes: getSplitSizes(job.config), output: isWorthThreads(job) ? output : undefined }
 }
 
 /** Starts one pg_dump for the whole selection of the backup. */
-export const startDump = (job: DumpJob, pages?: { forArchive(archive: ArchiveReader): ArchiveRecorder }): RunningDump =>
+export const startDump = (job: DumpJob): RunningDump =>
   startArchiveDump(
     job,
     () => archiveCommand(job),
-    (archive, output) =>
-      storeArchive(archive, { ...selectStoreOptions(job, output), recorder: pages?.forArchive(archive) }),
+    (archive, output) => storeArchive(archive, selectStoreOptions(job, output)),
   )
 
 /** Starts a dump of the rows of some tables, which is stored as an SQL script. */
@@ -100,6 +102,8 @@ async function* copyArchive(archive: ArchiveReader): AsyncGenerator<Buffer> {
 interface ArchiveDump extends RunningDump {
   /** Resolves when the table of contents was read. */
   archive: Promise<ArchiveReader>
+  /** Resolves when pg_dump has succeeded, which may be before its output is stored. */
+  ended: Promise<void>
 }
 
 /**
@@ -117,9 +121,12 @@ export function startArchiveDump(
   const { released, release } = createRelease()
   const opened = Promise.withResolvers<ArchiveReader>()
   opened.promise.catch(() => {})
+  const ended = Promise.withResolvers<void>()
+  ended.promise.catch(() => {})
   const run = (dump: Command) =>
     withProgramOutput(dump, job, async (output) => {
       const { chunks, chain } = output
+      chain.done.then(ended.resolve, () => {})
       const archive = await openArchive(chunks)
       opened.resolve(archive)
       await released
@@ -132,9 +139,11 @@ export function startArchiveDump(
     })
   const finished = after.then(buildCommand).then(run)
   finished.catch(opened.reject)
+  finished.catch(ended.reject)
   return {
     finished,
     archive: opened.promise,
+    ended: ended.promise,
     locked: async () => listTableOids((await opened.promise).entries),
     release,
   }
@@ -217,16 +226,7 @@ async function pgDumpCommand(
 async function dumpProgramCommand(options: PgDumpOptions, name: string, args: string[]): Promise<Command> {
   const { config, binDir, info, applicationName } = options
   const connection = await prepareConnection(options.connection)
-  const settings = {
-    timezone: 'UTC',
-    bytea_output: 'hex',
-    ...mergeDumpSettings(Object.keys(info.extensions)),
-    ...(info.versionNumber >= 140_000 && { client_connection_check_interval: '2000' }),
-    // The database owner may have set a default role that can read less.
-    ...(info.superuser && { role: 'none' }),
-    // Errors are recognized by their English text. Only a superuser may choose the language.
-    ...(info.superuser && { lc_messages: 'C' }),
-  }
+  const settings = listDumpSettings(info)
   // A pooler passes on only the time zone. pg_dump disables the timeouts itself, and the preflight checks the defaults
   // of the other settings.
   const isPooled = isBehindPooler(connection)
@@ -246,6 +246,18 @@ async function dumpProgramCommand(options: PgDumpOptions, name: string, args: st
     env: { PGCLIENTENCODING: info.encoding, ...session, PGAPPNAME: applicationName, LC_ALL: 'C' },
   }
 }
+
+/** Returns the settings that a session needs for a dump, besides those that pg_dump sets itself. */
+export const listDumpSettings = (info: DatabaseInfo) => ({
+  timezone: 'UTC',
+  bytea_output: 'hex',
+  ...mergeDumpSettings(Object.keys(info.extensions)),
+  ...(info.versionNumber >= 140_000 && { client_connection_check_interval: '2000' }),
+  // The database owner may have set a default role that can read less.
+  ...(info.superuser && { role: 'none' }),
+  // Errors are recognized by their English text. Only a superuser may choose the language.
+  ...(info.superuser && { lc_messages: 'C' }),
+})
 
 /** The settings with which a session prints values as in a dump. */
 export const DUMP_TEXT_SETTINGS = {

@@ -11,24 +11,14 @@ import type { Artifact, DumpBlock } from '../../core/records/schemas.ts'
 import type { ArtifactSink } from '../../repository/stream/artifact-sink.ts'
 import type { SplitSizes } from '../dump-config.ts'
 import type { ProgramOutput } from '../../util/process/read-output.ts'
-import { cutArchive, type RowLog } from './cut-archive.ts'
+import { cutArchive } from './cut-archive.ts'
 import { cutInThread } from './cut-in-thread.ts'
 import type { ArchiveReader, DumpStats } from './measure-archive.ts'
 import { DATA_ROLE, encodeBlocks, locateBlocks, TOC_ROLE } from './split-archive.ts'
 
-/** Receives the rows of one pg_dump process, for the page index. */
-export interface ArchiveRecorder {
-  /** The dump IDs of the tables whose rows are needed. */
-  ids: readonly number[]
-  add(id: number, rows: RowLog): void
-  /** Resolves when more rows can be accepted. */
-  drain(): Promise<void>
-}
-
 export interface StoreArchiveOptions {
   sink: ArtifactSink
   sizes: SplitSizes
-  recorder?: ArchiveRecorder
   /** The output that the archive is read from. If it is given, another thread reads the rows. */
   output?: ProgramOutput
   /** The header and table of contents to store, if they differ from the archive's. */
@@ -56,25 +46,21 @@ export interface StoredArchive {
  */
 export async function storeArchive(
   archive: ArchiveReader,
-  { sink, sizes, stream, recorder, output, contents = archive.contents }: StoreArchiveOptions,
+  { sink, sizes, stream, output, contents = archive.contents }: StoreArchiveOptions,
 ): Promise<StoredArchive> {
   const { number = 0, mapId = (id: number) => id } = stream ?? {}
-  const part = `database/data${number === 0 ? '' : `-${number}`}`
   const writer = sink.openChunked({
-    part,
+    part: nameStream(number),
     role: DATA_ROLE,
     required: true,
     segmentBytes: sizes.object,
     hasOnlyChunks: true,
   })
 
-  const plan = { sizes, minBytes: stream ? 0 : sizes.own - contents.length, recordedIds: recorder?.ids ?? [] }
-  const receiver = {
-    cutter: writer,
-    recordRows: (id: number, rows: RowLog) => recorder?.add(id, rows),
-    drain: () => Promise.all([writer.drain(), recorder?.drain()]),
-  }
-  const cutting = output ? cutInThread(archive, plan, receiver, output) : cutArchive(archive, plan, receiver)
+  const plan = { sizes, minBytes: stream ? 0 : sizes.own - contents.length }
+  const cutting = output
+    ? cutInThread(archive, plan, writer, output)
+    : cutArchive(archive, plan, writer, () => writer.drain())
   const { small, stats, ...cut } = await cutting.catch(async (error: unknown) => {
     await writer.abort(error)
     throw error
@@ -89,11 +75,19 @@ export async function storeArchive(
     return { artifacts: [await store('database', 'database', [contents, ...pieces])], stats }
   }
 
-  // A segment may be an artifact of an earlier backup, with that backup's blocks.
   const blocks = cut.blocks.map(([id, kind, length]): DumpBlock => [mapId(id), kind, length])
-  const segments = (await writer.end()).map(({ blocks: _, ...segment }, index) =>
-    index === 0 ? { ...segment, blocks } : segment,
-  )
+  const segments = attachBlocks(await writer.end(), blocks)
   const toc = number === 0 ? [await store('database/contents', TOC_ROLE, [contents])] : []
   return { artifacts: [...toc, ...segments], stats }
 }
+
+/** Returns the part name of a data stream. `number` starts at 0. */
+export const nameStream = (number: number, kind: 'data' | 'pages' = 'data'): string =>
+  `database/${kind}${number === 0 ? '' : `-${number}`}`
+
+/**
+ * Puts the blocks of a whole stream on its first segment, where a restore expects them. Any segment may be an artifact
+ * of an earlier backup, with that backup's blocks.
+ */
+export const attachBlocks = (segments: readonly Artifact[], blocks: DumpBlock[]): Artifact[] =>
+  segments.map(({ blocks: _, ...segment }, index) => (index === 0 ? { ...segment, blocks } : segment))

@@ -1,4 +1,5 @@
 /** Finds the boundaries and the digests of a stream's chunks. Neither depends on an index, so any thread can do it. */
+import { constants, zstdCompressSync } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { Hasher as GearHasher } from 'gearhash-jit'
 
@@ -27,6 +28,8 @@ export interface ChunkSettings {
   averageChunkBytes: number
   /** The secret of the chunk index. Without it, chunks have no digests. */
   secret?: Uint8Array
+  /** The zstd level at which a `ChunkBatcher` compresses its batches. Absent if the writer must see each chunk. */
+  compressionLevel?: number
 }
 
 /** Collects the bytes of one chunk after another. All methods that take bytes copy them. */
@@ -100,31 +103,54 @@ export abstract class ChunkCutter {
   }
 }
 
+/** Bytes of the chain that a batch refers to, as in `ChunkWriter.reuseRange`. */
+interface ReusedRange {
+  key: string
+  offset: number
+  length: number
+}
+
 /** Consecutive chunks of a stream, for `ChunkWriter.addChunks`. */
 export interface ChunkBatch {
-  /** Has the chunks at its start. */
-  block: ArrayBuffer
-  lengths: number[]
+  /** The chunks, or one zstd frame of them. Nothing else uses its memory. */
+  bytes: Uint8Array<ArrayBuffer>
+  isCompressed: boolean
+  /** The length of each chunk, and the reused ranges between the chunks. */
+  pieces: (number | ReusedRange)[]
   /** `DIGEST_BYTES` for each chunk. Empty if the settings have no secret. */
   digests: Uint8Array
   endsSegment: boolean
 }
 
 const BATCH_BYTES = 1024 ** 2
-const MAX_BATCH_CHUNKS = 512
+/** A frame cannot refer to the data before it, so smaller frames compress less. */
+const FRAME_BYTES = 4 * 1024 ** 2
+/** From the next level on, the window of zstd is as large as a frame. */
+export const MAX_FRAME_LEVEL = 8
+const MAX_BATCH_PIECES = 2048
 
 /** Cuts a stream for a `ChunkWriter` in another thread. Call `flush` at its end. */
 export class ChunkBatcher extends ChunkCutter {
   /** The blocks that the receiver has given back. */
   readonly freeBlocks: ArrayBuffer[] = []
   readonly #send: (batch: ChunkBatch) => void
-  readonly #lengths: number[] = []
-  readonly #digests = new Uint8Array(MAX_BATCH_CHUNKS * DIGEST_BYTES)
+  readonly #batchBytes: number
+  readonly #pieces: ChunkBatch['pieces'] = []
+  readonly #digests = new Uint8Array(MAX_BATCH_PIECES * DIGEST_BYTES)
+  #digestBytes = 0
 
   constructor(settings: ChunkSettings, send: (batch: ChunkBatch) => void) {
     super(settings)
     this.#send = send
+    this.#batchBytes = settings.compressionLevel === undefined ? BATCH_BYTES : FRAME_BYTES
     this.#nextBlock()
+  }
+
+  /** Like `ChunkWriter.reuseRange`. */
+  reuseRange(key: string, offset: number, length: number): void {
+    this.cut()
+    this.position += length
+    this.#addPiece({ key, offset, length })
   }
 
   endSegment(): void {
@@ -134,22 +160,42 @@ export class ChunkBatcher extends ChunkCutter {
   /** Ends the current chunk, and sends all chunks that were not sent yet. */
   flush({ endsSegment = false } = {}): void {
     this.cut()
-    const lengths = this.#lengths.splice(0)
-    const digests = this.#digests.slice(0, this.settings.secret ? lengths.length * DIGEST_BYTES : 0)
-    this.#send({ block: this.block.buffer as ArrayBuffer, lengths, digests, endsSegment })
-    this.#nextBlock()
+    const { compressionLevel } = this.settings
+    const plain = this.block.subarray(0, this.filled)
+    const isCompressed = compressionLevel !== undefined && plain.length > 0
+    const bytes = (isCompressed ? compressFrame(plain, compressionLevel) : plain) as ChunkBatch['bytes']
+    const digests = this.#digests.slice(0, this.#digestBytes)
+    this.#send({ bytes, isCompressed, pieces: this.#pieces.splice(0), digests, endsSegment })
+
+    if (!isCompressed) this.#nextBlock()
+    this.chunkStart = 0
+    this.filled = 0
+    this.#digestBytes = 0
   }
 
   protected endChunk(digest: Buffer | undefined): void {
-    if (digest) this.#digests.set(digest, this.#lengths.length * DIGEST_BYTES)
-    this.#lengths.push(this.filled - this.chunkStart)
+    if (digest) this.#digestBytes += digest.copy(this.#digests, this.#digestBytes)
+    const length = this.filled - this.chunkStart
     this.chunkStart = this.filled
-    if (this.filled >= BATCH_BYTES || this.#lengths.length === MAX_BATCH_CHUNKS) this.flush()
+    this.#addPiece(length)
+  }
+
+  #addPiece(piece: number | ReusedRange): void {
+    this.#pieces.push(piece)
+    if (this.filled >= this.#batchBytes || this.#pieces.length === MAX_BATCH_PIECES) this.flush()
   }
 
   #nextBlock(): void {
-    this.block = Buffer.from(this.freeBlocks.pop() ?? new ArrayBuffer(BATCH_BYTES + this.maxChunkBytes))
-    this.chunkStart = 0
-    this.filled = 0
+    this.block = Buffer.from(this.freeBlocks.pop() ?? new ArrayBuffer(this.#batchBytes + this.maxChunkBytes))
   }
+}
+
+/** Returns a zstd frame with a checksum, as the program zstd writes it, in memory of its own. */
+function compressFrame(plain: Buffer, level: number): Buffer {
+  // With room for the worst case, zstd needs no buffers in between. Only the used part of the memory is ever touched.
+  const chunkSize = plain.length + (plain.length >> 7) + Buffer.poolSize
+  const params = { [constants.ZSTD_c_compressionLevel]: level, [constants.ZSTD_c_checksumFlag]: 1 }
+  const { buffer, length } = zstdCompressSync(plain, { chunkSize, params })
+  // The unused memory would count towards a full garbage collection in the receiver.
+  return Buffer.from((buffer as ArrayBuffer).transfer(length))
 }

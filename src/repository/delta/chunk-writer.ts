@@ -5,7 +5,7 @@
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
 import { noteProgress } from '../../util/concurrency/watchdog.ts'
-import { type ChunkBatch, ChunkCutter, createDigest, DIGEST_BYTES } from './chunk-cutter.ts'
+import { type ChunkBatch, ChunkCutter, createDigest, DIGEST_BYTES, MAX_FRAME_LEVEL } from './chunk-cutter.ts'
 import type { Attachment, BaseRange, ChunkIndex, ContentRange, IndexMatch } from './chunk-index.ts'
 import { chooseChunkBytes, type IndexBuilder, type StreamEntries } from './index-builder.ts'
 import { getOwnerPrefix, INSTRUCTION_BYTES } from './instructions.ts'
@@ -61,10 +61,14 @@ export class ChunkWriter extends ChunkCutter {
   /** Recent results of `has`, so that `reuse` does not hash the identity again. */
   readonly #found = new Map<string, IndexMatch>()
 
-  constructor(options: ChunkedPart, upload: ObjectUpload, { chain, builder }: Deltas = {}) {
+  /** @param level - The zstd level of `upload`. */
+  constructor(options: ChunkedPart, upload: ObjectUpload, { chain, builder }: Deltas = {}, level?: number) {
     const index = chain ?? builder
     const averageChunkBytes = Math.max(options.minChunkBytes ?? 0, index?.averageChunkBytes ?? chooseChunkBytes(0))
-    super({ averageChunkBytes, secret: index?.secret })
+    // A delta must look up each chunk in its chain before it knows what to compress.
+    const acceptsFrames =
+      !chain && options.segmentBytes && options.compress !== false && level && level <= MAX_FRAME_LEVEL
+    super({ averageChunkBytes, secret: index?.secret, compressionLevel: acceptsFrames ? level : undefined })
     this.#uploader = new SegmentUploader(options, upload)
     this.#base = chain
     this.#entries = builder?.openStream()
@@ -84,18 +88,32 @@ export class ChunkWriter extends ChunkCutter {
     super.append(bytes)
   }
 
-  /** Appends the chunks that a `ChunkBatcher` with the same `settings` has cut. */
-  addChunks({ block, lengths, digests, endsSegment }: ChunkBatch): void {
+  /**
+   * Appends the chunks that a `ChunkBatcher` with the same `settings` has cut. A stream with compressed batches must get
+   * no bytes in any other way.
+   */
+  addChunks({ bytes, isCompressed, pieces, digests, endsSegment }: ChunkBatch): void {
     this.cut()
-    const [bytes, allDigests] = [Buffer.from(block), Buffer.from(digests)]
-    let at = 0
-    for (const [index, length] of lengths.entries()) {
-      this.filled += bytes.copy(this.block, this.filled, at, at + length)
-      this.position += length
-      at += length
-      this.endChunk(this.settings.secret && allDigests.subarray(index * DIGEST_BYTES, (index + 1) * DIGEST_BYTES))
+    const data = Buffer.from(bytes.buffer, bytes.byteOffset, bytes.length)
+    const allDigests = Buffer.from(digests)
+    let [at, digestAt] = [0, 0]
+    for (const piece of pieces) {
+      if (typeof piece !== 'number') {
+        this.reuseRange(piece.key, piece.offset, piece.length)
+        continue
+      }
+      const digest = this.settings.secret && allDigests.subarray(digestAt, digestAt + DIGEST_BYTES)
+      this.position += piece
+      if (!isCompressed) {
+        this.filled += data.copy(this.block, this.filled, at, at + piece)
+        this.endChunk(digest)
+      } else if (digest) this.#entries?.addChunk(digest, piece)
+      at += piece
+      digestAt += DIGEST_BYTES
     }
-    this.#content?.update(bytes.subarray(0, at))
+
+    if (isCompressed) this.#uploader.addFrame({ bytes: data, ...this.#countUnflushed() })
+    else this.#content?.update(data)
     if (endsSegment) this.endSegment()
   }
 
@@ -285,13 +303,15 @@ export class ChunkWriter extends ChunkCutter {
   }
 
   #flush(isLast: boolean): void {
+    const bytes = this.block.subarray(0, this.filled)
+    this.#uploader.add({ bytes, instructions: this.#instructions, ...this.#countUnflushed() }, isLast)
+  }
+
+  /** Returns the bytes of the stream and the index entries that were added since the last call. */
+  #countUnflushed(): { plainBytes: number; entries: number } {
     this.#entries?.endCopy()
     const before = this.#flushed
     this.#flushed = { position: this.position, entries: this.#entries?.count ?? 0 }
-    const counts = { plainBytes: this.position - before.position, entries: this.#flushed.entries - before.entries }
-    this.#uploader.add(
-      { bytes: this.block.subarray(0, this.filled), instructions: this.#instructions, ...counts },
-      isLast,
-    )
+    return { plainBytes: this.position - before.position, entries: this.#flushed.entries - before.entries }
   }
 }

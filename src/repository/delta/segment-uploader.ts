@@ -3,6 +3,7 @@ import { once } from 'node:events'
 import { PassThrough, type Readable } from 'node:stream'
 import { constants, zstdCompressSync } from 'node:zlib'
 import type { Artifact, StoredObject } from '../../core/records/schemas.ts'
+import { releaseMemory } from '../../util/process/reclaim-buffers.ts'
 import { INSTRUCTION_BYTES, type Instruction, writeInstruction } from './instructions.ts'
 
 export interface ChunkedPart extends Pick<Artifact, 'part' | 'role' | 'required'> {
@@ -33,6 +34,8 @@ export type ObjectUpload = (object: {
   part: string
   stream: Readable
   isCompressed: boolean
+  /** True if the stream consists of zstd frames already. */
+  hasFrames: boolean
   isDelta: boolean
   /** May be called with a chunk of the stream once nothing reads its memory any more. */
   onInputWritten(chunk: Buffer): void
@@ -96,14 +99,31 @@ export class SegmentUploader {
     if (isLast && !this.#open && this.#addWithoutDelta(block)) return
     const segment =
       this.#open ??
-      this.#start(compress === 'auto' ? isCompressible(block.bytes) : compress, block.instructions.length > 0)
+      this.#start({
+        isCompressed: compress === 'auto' ? isCompressible(block.bytes) : compress,
+        hasFrames: false,
+        isDelta: block.instructions.length > 0,
+      })
     for (const { object, at, ...instruction } of block.instructions) {
       if (object && !segment.bases.has(object)) segment.bases.set(object, segment.bases.size)
       writeInstruction(block.bytes, at, { ...instruction, base: (object && segment.bases.get(object)) ?? 0 })
     }
+    this.#write(segment, block, block.bytes.length)
+  }
+
+  /** Adds a block that is one zstd frame. Its memory is released after the upload. */
+  addFrame(frame: Omit<Block, 'instructions'>): void {
+    if (this.#failed.signal.aborted) return
+    const segment = this.#open ?? this.#start({ isCompressed: true, hasFrames: true, isDelta: false })
+    this.#write(segment, frame, frame.plainBytes)
+  }
+
+  /** @param bytes - The length of the block before compression. */
+  #write(segment: Segment, block: Omit<Block, 'instructions'>, bytes: number): void {
+    const { segmentBytes } = this.#options
     this.#unwritten.add(block.bytes)
     segment.stream.write(block.bytes)
-    segment.bytes += block.bytes.length
+    segment.bytes += bytes
     segment.plainBytes += block.plainBytes
     segment.entries += block.entries
     if (segmentBytes && segment.bytes >= segmentBytes * Math.ceil(this.#results.length / 200) ** 2) this.close()
@@ -132,20 +152,21 @@ export class SegmentUploader {
     return segmentBytes ? `${part}/${String(this.#results.length + 1).padStart(6, '0')}` : part
   }
 
-  #start(isCompressed: boolean, isDelta: boolean): Segment {
+  #start(format: Record<'isCompressed' | 'hasFrames' | 'isDelta', boolean>): Segment {
+    const { isCompressed, hasFrames, isDelta } = format
     const stream = new PassThrough({ highWaterMark: 1024 * 1024 })
     // The upload reports stream errors. This listener only prevents an unhandled `error` event.
     stream.on('error', () => {})
     const segment: Segment = { stream, isCompressed, bases: new Map(), bytes: 0, plainBytes: 0, entries: 0 }
     const onInputWritten = (chunk: Buffer) => {
-      if (this.#unwritten.delete(chunk)) this.freeBlocks.push(Buffer.from(chunk.buffer))
+      if (!this.#unwritten.delete(chunk)) return
+      if (hasFrames) releaseMemory(chunk)
+      else this.freeBlocks.push(Buffer.from(chunk.buffer))
     }
-    const result = this.#upload({ part: this.#nextPart(), stream, isCompressed, isDelta, onInputWritten }).then(
-      (artifact) => ({
-        artifact: { ...artifact, plainBytes: segment.plainBytes, ...(isDelta && { bases: [...segment.bases.keys()] }) },
-        entries: segment.entries,
-      }),
-    )
+    const result = this.#upload({ part: this.#nextPart(), stream, ...format, onInputWritten }).then((artifact) => ({
+      artifact: { ...artifact, plainBytes: segment.plainBytes, ...(isDelta && { bases: [...segment.bases.keys()] }) },
+      entries: segment.entries,
+    }))
     const settled = result
       .catch((error: unknown) => this.#failed.abort(error))
       .finally(() => this.#running.delete(stream))

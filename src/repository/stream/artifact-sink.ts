@@ -89,12 +89,17 @@ interface SinkOptions {
   deltas?: Deltas
 }
 
+/** The default level of zstd. */
+const DEFAULT_LEVEL = 3
+
 type PartDescription = Pick<Artifact, 'part' | 'role' | 'required'>
 interface StoreRequest extends PartDescription, Partial<Pick<Artifact, 'compression' | 'encryption'>> {
   stages: Command[]
   stdin?: Readable
   file?: string
   isDelta?: boolean
+  /** True if `stdin` is compressed already. */
+  hasFrames?: boolean
   onInputWritten?(chunk: Buffer): void
   onStderr?(text: string): void
 }
@@ -120,6 +125,7 @@ export function createArtifactSink(options: SinkOptions): ArtifactSink {
         })
       },
       options.deltas,
+      options.compressionLevel ?? DEFAULT_LEVEL,
     )
 
   return {
@@ -203,7 +209,7 @@ const openAttachment = ({ chain, builder, readPreviousAttachments }: Deltas): Ar
 })
 
 async function storeObject(options: SinkOptions, request: StoreRequest): Promise<Artifact> {
-  const { part, role, required, stages, stdin, file, isDelta, onStderr, onInputWritten } = request
+  const { part, role, required, stages, stdin, file, isDelta, hasFrames, onStderr, onInputWritten } = request
   const { compression = 'zstd', encryption = options.recipients.length > 0 ? 'age' : 'none' } = request
   const suffixes = [
     options.attempt > 1 && options.attempt,
@@ -213,7 +219,8 @@ async function storeObject(options: SinkOptions, request: StoreRequest): Promise
   ]
   const key = `${options.prefix}${[part, ...suffixes.filter(Boolean)].join('.')}`
   const { signal, bandwidth, firstPartBytes } = options
-  const commands = [...stages, ...buildEncodeCommands(options, { compression, encryption }, file)]
+  const encoding = { compression: hasFrames ? 'none' : compression, encryption }
+  const commands = [...stages, ...buildEncodeCommands(options, encoding, file)]
   const chain = commands.length > 0 ? startChain(commands, { signal, stdin, onInputWritten }) : undefined
   try {
     // The stream ends only after every program has exited with status 0, so a killed dump never completes an upload.
@@ -247,7 +254,7 @@ async function storeObject(options: SinkOptions, request: StoreRequest): Promise
  * its standard input. zstd adds frame checksums by default.
  */
 function buildEncodeCommands(
-  { recipients, compressionLevel = 3 }: SinkOptions,
+  { recipients, compressionLevel = DEFAULT_LEVEL }: SinkOptions,
   { compression, encryption }: Pick<Artifact, 'compression' | 'encryption'>,
   file?: string,
 ): Command[] {

@@ -5,6 +5,7 @@ import { crc32 } from 'node:zlib'
 import { Blake3Hasher } from '@napi-rs/blake-hash'
 import { errors, HoldfastError } from '../../core/errors.ts'
 import { allowSilence } from '../../util/concurrency/watchdog.ts'
+import { releaseMemory } from '../../util/process/reclaim-buffers.ts'
 import { type Store, type MultipartUpload, encodeCrc32 } from '../stores/store.ts'
 
 export interface UploadOptions {
@@ -155,14 +156,6 @@ function keepSpareBuffer(buffer: Buffer): void {
   else releaseMemory(buffer)
   clearTimeout(spareTimer)
   spareTimer = setTimeout(() => spareBuffers.splice(0).forEach(releaseMemory), SPARE_BUFFER_MS).unref()
-}
-
-/**
- * Frees a buffer from `allocUnsafeSlow` now, because V8 starts a collection only after 64 MB of such garbage. No I/O
- * may still use it.
- */
-function releaseMemory({ buffer }: Buffer): void {
-  ;(buffer as ArrayBuffer).transfer(0)
 }
 
 async function putSinglePart(store: Store, key: string, body: Buffer, options: UploadOptions): Promise<void> {

@@ -23,6 +23,14 @@ export function reclaimBuffers(bytes: number): void {
   collect?.({ type: 'minor' })
 }
 
+/**
+ * Frees a buffer that has its own memory now, because V8 starts a collection only after 64 MB of such garbage. No I/O
+ * may still use it.
+ */
+export function releaseMemory({ buffer }: Buffer): void {
+  ;(buffer as ArrayBuffer).transfer(0)
+}
+
 /** Returns undefined if another thread has reset the flag meanwhile, which all threads share. */
 function exposeCollector(): NodeJS.GCFunction | undefined {
   setFlagsFromString('--expose-gc')

@@ -153,27 +153,23 @@ describe('a delta reads a table with COPY, which locks no index,', () => {
     let rebuilt: Promise<unknown> | undefined
     const wasCancelled = async () =>
       (await readFile(cluster.logFile, 'utf8')).includes('canceling statement due to user request')
-    // The upload stalls while the server has more rows to send than the socket holds. The server may notice a
-    // cancellation only after that.
+    // The upload stalls while the server has more rows to send than the socket holds.
+    const isReadingOrders = async () =>
+      (
+        await cluster.query(
+          `select from pg_stat_activity where state = 'active' and query like 'copy%public.orders u where%'`,
+        )
+      ).length > 0
     const wrap = (sink: ArtifactSink): Partial<ArtifactSink> => ({
       openChunked(part) {
         const writer = sink.openChunked(part)
         const drain = writer.drain.bind(writer)
         const stall = async () => {
-          let isRebuilt = false
-          rebuilt = rebuilder.query('reindex index orders_pkey').then(() => {
-            isRebuilt = true
-          })
-          const sql = `select from pg_stat_activity m, pg_locks l where not l.granted and m.query like 'select pg_cancel_backend%'
-            and m.state = 'idle' and m.query_start > l.waitstart`
-          await until(async () => isRebuilt || (await cluster.query(sql)).length > 0, {
-            timeoutMs: 60_000,
-            label: 'the cancellation',
-          })
+          if (!rebuilt && (await isReadingOrders())) rebuilt = rebuilder.query('reindex index orders_pkey')
+          await rebuilt
+          return drain()
         }
-        return part.part === 'database/pages'
-          ? Object.assign(writer, { drain: () => (rebuilt ? drain() : stall()) })
-          : writer
+        return part.part === 'database/pages' ? Object.assign(writer, { drain: stall }) : writer
       },
     })
     const delta = await backUp(withSink(driver(), wrap), base)
@@ -187,7 +183,7 @@ it('fails the attempt of an event store, instead of queuing behind a migration t
   const { open, database } = await startCase()
   await fillEventStore(cluster, database, 5)
   const migration = await open()
-  const driver = openLogicalSource(eventsConfig({ jobs: 1 }), cluster.connection(database), {
+  const driver = openLogicalSource(eventsConfig({ jobs: 1, skipPages: false }), cluster.connection(database), {
     settleMs: 50,
     splitSizes: SPLIT_SIZES,
   })

@@ -82,16 +82,21 @@ describe('backup of a busy server', () => {
   ])(
     'locks $twice in a second session, and no index, with skipPages: $skipPages',
     async ({ skipPages, holders, twice }) => {
-      await cluster.query(`create table wide as select repeat('x', 1000) as a from generate_series(1, 4000)`, 'shop')
-      onTestFinished(async () => void (await cluster.query('drop table wide', 'shop')))
+      // The large object stays with pg_dump.
+      await cluster.query(
+        `create table wide as select repeat('x', 1000) as a from generate_series(1, 4000);
+         select lo_from_bytea(1, convert_to(repeat('x', 4000000), 'utf8'))`,
+        'shop',
+      )
+      onTestFinished(async () => void (await cluster.query('drop table wide; select lo_unlink(1)', 'shop')))
       const driver = driverOf({ parts: ['database'], skipPages })
       let locks: Promise<unknown> | undefined
-      // The dump is not read further until the locks are read, so pg_dump is blocked within the table.
+      // The dump is not read further until the locks are read, so pg_dump cannot end.
       const capture: Source['backup'] = (context, request, sink) =>
         driver.backup(context, request, {
           ...sink,
           openChunked(part) {
-            locks = cluster.query(
+            locks ??= cluster.query(
               `with held as (select pid, relname::text, relkind, mode
                from pg_locks l join pg_stat_activity a using (pid) join pg_class c on c.oid = l.relation
                where a.application_name like 'holdfast%' and l.relation >= 16384)
@@ -200,7 +205,7 @@ describe('a failed dump', () => {
     try {
       await expect(
         takePoint(
-          driverOf({ binDir, parts: ['database'], tables: ['bulk'] }, undefined, { splitSizes }),
+          driverOf({ binDir, parts: ['database'], tables: ['bulk'], skipPages: false }, undefined, { splitSizes }),
           repository,
           request,
         ),

@@ -1,4 +1,4 @@
-/** Tests backups in which several pg_dump processes read large tables at once. */
+/** Tests backups in which several pg_dump processes or page sessions read large tables at once. */
 import { readFile, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import { buffer } from 'node:stream/consumers'
@@ -27,9 +27,10 @@ import {
 import { withCommandLines } from '../../support/spawned.ts'
 
 const TUNING = { minParallelBytes: 100_000, splitSizes: { own: 50_000, object: 1_000_000 } }
+/** Unless `skipPages` is true, all tables are left to pg_dump. */
 const parallelDriver = (more: Partial<LogicalSourceConfig> = {}, connection = cluster.connection('bank')) =>
-  driverOf({ parts: ['database'], ...more }, connection, TUNING)
-/** Counts the pg_dump processes whose output a recovery point contains. */
+  driverOf({ parts: ['database'], skipPages: false, ...more }, connection, TUNING)
+/** Counts the pg_dump processes and page sessions whose output a recovery point contains. */
 const countStreams = ({ artifacts }: Manifest) => artifacts.filter(({ blocks }) => blocks).length
 const countRows = ({ content }: Manifest) =>
   Object.values(content?.tables ?? {})
@@ -94,15 +95,21 @@ describe('a parallel dump', () => {
       await server.query('create database shapes')
       await server.query(SHAPES, 'shapes')
       const config = { excludeTables: ['excluded'], ...(server !== cluster && { binDir: server.binDir }) }
-      const driver = (jobs: number) => parallelDriver({ ...config, jobs }, server.connection('shapes'))
+      const driver = (jobs: number, skipPages = false) =>
+        parallelDriver({ ...config, jobs, skipPages }, server.connection('shapes'))
       const single = await takePoint(driver(1), repository, nextRequest())
       const parallel = await takePoint(driver(4), repository, nextRequest())
+      // The partitions of `moods` stay with pg_dump, so this backup has both kinds of stream.
+      const mixed = await takePoint(driver(4, true), repository, nextRequest())
 
       expect([countStreams(single), countStreams(parallel)]).toEqual([1, 4])
+      expect(countStreams(mixed)).toBeGreaterThanOrEqual(4)
       const describeResult = ({ content, omissions, warnings }: Manifest) => ({ content, omissions, warnings })
-      expect(describeResult(parallel)).toEqual(describeResult(single))
-      expect(await listStatements(parallel, server)).toEqual(await listStatements(single, server))
-      const { checks, warnings, rows } = await restoreAndAsk(driver(2), parallel, 'select count::int from totals')
+      for (const manifest of [parallel, mixed]) {
+        expect(describeResult(manifest)).toEqual(describeResult(single))
+        expect(await listStatements(manifest, server)).toEqual(await listStatements(single, server))
+      }
+      const { checks, warnings, rows } = await restoreAndAsk(driver(2), mixed, 'select count::int from totals')
       expect([failures(checks), warnings, rows]).toEqual([[], [], [{ count: 4001 }]])
     },
   )
@@ -152,6 +159,9 @@ describe('a parallel dump', () => {
   it.each([false, true])(
     'locks all tables in the main process, and only its own in each other session, with skipPages: %s',
     async (skipPages) => {
+      // The main pg_dump keeps its locks while it has rows to write.
+      await cluster.query(`select lo_from_bytea(1, convert_to(repeat('x', 20000000), 'utf8'))`, 'bank')
+      onTestFinished(async () => void (await cluster.query('select lo_unlink(1)', 'bank')))
       const driver = parallelDriver({ skipPages })
       let locks: Promise<unknown> | undefined
       const backup: Source['backup'] = (context, request, sink) =>
@@ -160,7 +170,7 @@ describe('a parallel dump', () => {
           openChunked(part) {
             locks ??= cluster.query(
               `select string_agg(distinct relname || ' ' || mode, ', ') as locks from pg_locks l join pg_class c on c.oid = l.relation
-             where c.relnamespace = 'public'::regnamespace group by pid order by count(*) desc`,
+             where c.relnamespace = 'public'::regnamespace group by pid order by count(*) desc, 1`,
               'bank',
             )
             const writer = sink.openChunked(part)
@@ -171,8 +181,8 @@ describe('a parallel dump', () => {
       await takePoint({ ...driver, backup }, repository, nextRequest())
       expect(await locks).toEqual([
         { locks: 'credits AccessShareLock, debits AccessShareLock, notes AccessShareLock' },
-        ...(skipPages ? [{ locks: 'credits AccessShareLock, debits AccessShareLock' }] : []),
         { locks: 'credits AccessShareLock' },
+        ...(skipPages ? [{ locks: 'debits AccessShareLock' }] : []),
       ])
     },
   )

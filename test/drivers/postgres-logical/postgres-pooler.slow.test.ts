@@ -64,6 +64,19 @@ it.each(OPTIONS)('backs up through a pool of four in session mode that %s the st
   expect(await pooler.query(SETTINGS_SQL)).toEqual([DEFAULTS])
 })
 
+it.each(OPTIONS)(
+  'reads a large table in a thread through a pool of four that %s the startup options',
+  async (_, settings) => {
+    const pooler = await startPooler({ pool_mode: 'session', default_pool_size: '4', ...settings })
+    const tuning = { minParallelBytes: 1, splitSizes: { own: 1, object: 100_000 } }
+    const backUp = (connection: string, skipPages: boolean) =>
+      takePoint(driverOf({ parts: ['database'], skipPages }, connection, tuning), repository, nextRequest())
+    const { content, consistency, artifacts } = await backUp(pooler.connection(), true)
+    expect([content, consistency.pages]).toEqual([(await backUp(cluster.connection('shop'), false)).content, undefined])
+    expect(artifacts.map(({ part }) => part)).toContain('database/data-1/000001')
+  },
+)
+
 it('refuses the restore of a superuser through a pooler, and names the way around it', async () => {
   const pooler = await startPooler({ pool_mode: 'session' }, ['visitor'])
   const source = driverOf({}, pooler.connection())

@@ -245,10 +245,12 @@ describe('a server with TLS and passwords', () => {
     expect(await readFile(join(dir, 'sshd/sshd.log'), 'utf8')).toContain(`target localhost port ${cluster.port}`)
   })
 
-  it('is loaded by a thread through a bastion', async () => {
+  it('is read and loaded by threads through a bastion', async () => {
     const connection = await throughBastion()
-    const driver = driverOf({ parts: ['database'] }, connection, { splitSizes: { own: 50_000, object: 200_000 } })
+    const tuning = { minParallelBytes: 50_000, splitSizes: { own: 50_000, object: 200_000 } }
+    const driver = driverOf({ parts: ['database'], skipPages: true }, connection, tuning)
     const manifest = await takePoint(driver, repository, nextRequest())
+    expect(manifest.consistency.pages).toBeUndefined()
     await cluster.query('delete from t', 'shop')
     await runInPlace(inPlaceOf(driver, repository), manifest)
     expect(await cluster.query('select count(*)::int from t', 'shop')).toEqual([{ count: 100_000 }])

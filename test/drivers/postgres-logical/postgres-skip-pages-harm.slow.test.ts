@@ -112,6 +112,30 @@ describe('the checks of a delta', () => {
     ])
   })
 
+  it('use the page index of version 3, whose conditions have sentences as their keys', async () => {
+    const { database, query } = await startCase()
+    const toVersion3 = (index: Buffer) =>
+      Buffer.from(
+        index
+          .toString('latin1')
+          .replace(/"version":\d+/, '"version":3')
+          .replace(/"conditions":\{.*?\}/g, (conditions) =>
+            conditions.replace(/([{,]")(\w+":)/g, '$1a sentence about $2'),
+          ),
+        'latin1',
+      )
+    const wrapSink = ({ attachment, ...sink }: ArtifactSink): ArtifactSink => ({
+      ...sink,
+      attachment: { read: async () => [], write: (index) => attachment?.write?.(toVersion3(index)) },
+    })
+    const { manifest: base } = await backUp(cluster.connection(database), { wrapSink, binDir: cluster.binDir })
+    await query('delete from clips where id = 7; alter table other add extra int')
+    expect(await backUpAndCompare(cluster, database, { base })).toMatchObject({
+      differences: [],
+      pages: { readPages: 1, readWhole: { 'public.other': 'its definition has changed' } },
+    })
+  })
+
   it('do not use the page index of an older version', async () => {
     const { database } = await startCase()
     const withoutVersion = (index: Buffer) =>
@@ -133,10 +157,18 @@ describe('a failed query', () => {
   const failure = { 'public.clips': 'a query failed: division by zero' }
   const failScan = (sql: string) => (isScanOfClips(sql) ? sql.replace('count(*)', 'count(*) / 0') : sql)
 
+  const failAfterSomeRows = (sql: string) =>
+    sql.includes('select tidsend') && sql.includes('public.clips')
+      ? sql.replace(
+          / u( where .* = 1)?\) to stdout/,
+          (_, where = ' where true') => ` u${where} and 1 / (u.id - 1800) < 2) to stdout`,
+        )
+      : sql
+
   it('leaves only its own table without an index in a full backup', async () => {
     const { database } = await startCase()
     let isBroken = true
-    rewriteQueries((sql) => (isBroken ? failScan(sql) : sql))
+    rewriteQueries((sql) => (isBroken ? failAfterSomeRows(sql) : sql))
     const full = await backUpAndCompare(cluster, database)
     isBroken = false
     const { pages } = await backUpAndCompare(cluster, database, { base: full.manifest })
@@ -144,13 +176,10 @@ describe('a failed query', () => {
       failure,
       { 'public.clips': 'the full backup has no page index for it' },
     ])
+    expect(full.differences).toEqual([])
     expect(pages.skippedPages).toBeGreaterThan(0)
   })
 
-  const failAfterSomeRows = (sql: string) =>
-    sql.includes('width_bucket') && sql.includes('public.clips')
-      ? sql.replace('% 2 = 1', '% 2 = 1 and 1 / (u.id - 1800) < 2')
-      : sql
   it.each([
     ['the scan', failScan],
     ['the changed pages, after some rows', failAfterSomeRows],

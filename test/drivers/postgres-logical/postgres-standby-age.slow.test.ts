@@ -67,6 +67,40 @@ it('a recovery conflict fails a dump with a retryable error that names the setti
   })
 })
 
+it('a standby that cancels the reader of a large table fails the dump with the same error', async () => {
+  await pair.primary.query('create table large as select repeat(md5(n::text), 50) from generate_series(1, 40000) n')
+  await awaitStandby(`to_regclass('large') is not null`)
+  const repository = await openRepository()
+  onTestFinished(() => rm(repository.dir, { recursive: true }))
+  const connection = pair.standby.connection()
+  const config = logicalSource.parse({ driver: 'postgres-logical', repository: 'hot', connection })
+
+  // pg_dump has ended by the time of the reader's first rows, so only the reader is in the way of the lock.
+  let dropped: Promise<unknown> | undefined
+  const dropTable = () =>
+    pair.primary.query('drop table large').then(() => awaitStandby(`to_regclass('large') is null`))
+  const disturb = ({ sink, ...job }: BackupJob<LogicalSourceConfig>) => {
+    const drain = () => {
+      dropped ??= dropTable()
+      return dropped
+    }
+    const openChunked: typeof sink.openChunked = (part) =>
+      Object.assign(sink.openChunked(part), part.part === 'database/data-1' && { drain })
+    return backUpDatabase({ ...job, sink: { ...sink, openChunked } })
+  }
+  await expect(
+    takePoint(
+      openTestSource({ ...driver(config), backup: disturb }, config, { connection }),
+      repository,
+      nextRequest(),
+    ),
+  ).rejects.toMatchObject({
+    code: 'SOURCE_LOCKED',
+    retryable: true,
+    next: expect.stringContaining('hot_standby_feedback'),
+  })
+})
+
 describe('the data of a standby', () => {
   it.each(USERS)('is newer than the last commit if the primary is idle (%s)', async (user) => {
     const idleSince = await readNow()

@@ -1,24 +1,28 @@
 /**
  * Reads several large tables at once, because one pg_dump uses only one core of the server.
  *
- * The main pg_dump locks all tables and dumps everything except the rows of some large tables. Each additional pg_dump
- * locks and reads a group of those tables, from the same snapshot. Their entries are added to the main table of
- * contents, so the result is a single archive.
+ * The main pg_dump locks all tables and dumps everything except the rows of some large tables. Each page session and
+ * each additional pg_dump locks and reads a group of those tables, from the same snapshot. Their entries are added to
+ * the main table of contents, so the result is a single archive.
  */
 import { errors } from '../../../core/errors.ts'
 import type { Client } from '../../../postgres/connection/client.ts'
-import { addDataEntries, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
+import { isBehindPooler } from '../../../postgres/connection/poolers.ts'
+import { addDataEntries, createDataEntries, parseContents, type TocEntry } from '../../../postgres/backup/dump-toc.ts'
 import { addRowDigests } from '../../../postgres/verify/row-digest.ts'
 import { listRelations } from '../../../postgres/backup/table-selection.ts'
 import type { Command } from '../../../util/process/command.ts'
 import { runAllOrStop } from '../../../util/concurrency/parallel.ts'
 import type { ProgramOutput } from '../../../util/process/read-output.ts'
-import type { ArchiveReader, DumpStats } from '../../../postgres/dump/measure-archive.ts'
+import type { ArchiveReader } from '../../../postgres/dump/measure-archive.ts'
+import type { PagedTable } from '../pages/conditions.ts'
 import type { PagePlan } from '../pages/plan-pages.ts'
+import { type SessionPlan, startTableReaders, type StoredRows, type TableReaders } from '../pages/read-tables.ts'
 import {
   archiveCommand,
   createRelease,
   type DumpJob,
+  isWorthThreads,
   listTableOids,
   rowsCommand,
   type RunningDump,
@@ -33,120 +37,192 @@ import { withoutLockQueue } from './table-locks.ts'
 /** The tables whose rows one additional pg_dump reads. */
 type TableGroup = SourceRelation[]
 
+/** The tables whose rows the main pg_dump does not read. */
+export interface TableDivision {
+  groups: TableGroup[]
+  sessions: SessionPlan[]
+}
+
+/** If there are page sessions, call `checkColumns` between `locked` and `release`. */
+export type ParallelDump = RunningDump & Partial<Pick<TableReaders, 'checkColumns'>>
+
+/** A large table. It has `paged` if a page session reads it. */
+interface DividedTable {
+  relation: SourceRelation
+  bytes: number
+  paged?: PagedTable
+}
+
 /**
  * Signals that a parallel dump failed before anything was stored, so that the backup can start over with one pg_dump.
  */
 export class ParallelStartError extends Error {}
 
 /**
- * Distributes the large tables, so that up to `config.jobs` processes read about the same amount. Returns one group per
- * additional process, and no group if the main pg_dump should read everything.
+ * Divides the large tables between up to `config.jobs` jobs, which read about the same amount. The first job is the main
+ * pg_dump, followed by a page session. Every other job is either a pg_dump or a page session, so it has one connection.
  *
  * @param monitor - A session outside a transaction, because reading a table's size briefly locks the table.
+ * @param paged - The tables that page sessions must read.
  */
-export async function planTableGroups(
+export async function divideTables(
   monitor: Client,
-  { config, info }: DumpJob,
-  relations: SourceRelation[],
-): Promise<TableGroup[]> {
-  const { jobs, minParallelBytes = MIN_PARALLEL_BYTES } = config
-  if (jobs === 1 || info.bytes < 2 * minParallelBytes) return []
+  job: DumpJob,
+  relations: readonly SourceRelation[],
+  paged: readonly PagedTable[] = [],
+): Promise<TableDivision> {
+  // The free connections of a pool are unknown.
+  const { jobs, minParallelBytes = MIN_PARALLEL_BYTES } = job.config
+  if (jobs === 1 || !isWorthThreads(job) || isBehindPooler(job.connection))
+    return { groups: [], sessions: paged.length > 0 ? [{ tables: [...paged], followsDump: true }] : [] }
+
+  // Each job must have enough rows to repay its start.
+  const { large, otherBytes } = await listDumpedTables(monitor, job, relations, paged)
+  const pagedJobs = Math.floor(
+    paged.reduce((sum, { bytes }) => sum + Math.min(bytes, minParallelBytes), 0) / minParallelBytes,
+  )
+  const usefulJobs = large.length + pagedJobs + (otherBytes >= minParallelBytes ? 1 : 0)
+  const length = Math.max(1, Math.min(await countAllowedReaders(monitor, jobs), usefulJobs))
+  const plans = Array.from({ length }, (_, number) => ({
+    bytes: number === 0 ? otherBytes : 0,
+    tables: [] as DividedTable[],
+  }))
+
+  // Each table, from the largest down, goes to the job with the least to read.
+  const tables = [...large, ...paged.map((table) => ({ ...table, paged: table }))]
+  for (const table of tables.sort((a, b) => b.bytes - a.bytes) as DividedTable[]) {
+    const idlest = plans
+      .filter(({ tables: [first = table] }, number) => number === 0 || !first.paged === !table.paged)
+      .reduce((best, other) => (other.bytes < best.bytes ? other : best))
+    idlest.bytes += table.bytes
+    idlest.tables.push(table)
+  }
+
+  const groups = plans.slice(1).map(({ tables }) => tables.flatMap(({ relation, paged }) => (paged ? [] : relation)))
+  const sessions = plans.map(({ tables }, number) => ({
+    tables: tables.flatMap(({ paged }) => paged ?? []),
+    followsDump: number === 0,
+  }))
+  return {
+    groups: groups.filter(({ length }) => length > 0),
+    sessions: sessions.filter(({ tables }) => tables.length > 0),
+  }
+}
+
+/** Returns the tables that an additional pg_dump may read, and the size of those that only the main pg_dump reads. */
+async function listDumpedTables(
+  monitor: Client,
+  { config: { minParallelBytes = MIN_PARALLEL_BYTES }, info }: DumpJob,
+  relations: readonly SourceRelation[],
+  paged: readonly PagedTable[],
+) {
   const selected = relations.filter(
     (table) => table.kind === 'r' && isSelected(table) && !(info.replica && table.isUnlogged),
   )
   const byOid = new Map(selected.map((table) => [table.oid, table]))
-  const large: { table: SourceRelation; bytes: number }[] = []
+  for (const { relation } of paged) byOid.delete(relation.oid)
+
+  const large: DividedTable[] = []
   let otherBytes = 0
   for (const { oid, bytes } of await listRelations(monitor, {}, [...byOid.keys()])) {
-    const table = byOid.get(oid)
+    const relation = byOid.get(oid)
     // An extension decides which rows of its tables are dumped. An inexact pattern could also exclude the value of a
     // sequence.
-    if (table?.extension === null && hasExactPattern(table) && bytes >= minParallelBytes) large.push({ table, bytes })
+    if (relation?.extension === null && hasExactPattern(relation) && bytes >= minParallelBytes)
+      large.push({ relation, bytes })
     else otherBytes += bytes
   }
-  const length = Math.min(
-    await countAllowedReaders(monitor, jobs),
-    large.length + (otherBytes >= minParallelBytes ? 1 : 0),
-  )
-  const processes = Array.from({ length }, (_, number) => ({
-    bytes: number === 0 ? otherBytes : 0,
-    tables: [] as TableGroup,
-  }))
-  // The tables are sorted by descending size.
-  for (const { table, bytes } of large) {
-    const idlest = processes.reduce((best, other) => (other.bytes < best.bytes ? other : best))
-    idlest.bytes += bytes
-    idlest.tables.push(table)
-  }
-  return processes.slice(1).map(({ tables }) => tables)
+  return { large, otherBytes }
 }
 
 /**
- * Starts the pg_dump processes of the part `database`. Its `locked` rejects if a process has selected other tables than
- * planned, or if an additional process has to wait for a lock.
+ * Starts the pg_dump processes and the page sessions of the part `database`. Its `locked` rejects if a process has
+ * selected other tables than planned, or if any session but the first has to wait for a lock.
+ *
+ * @param monitor - If there are page sessions, it must stay open until `finished` has settled.
  */
 export function startParallelDump(
   monitor: Client,
-  job: DumpJob,
-  groups: readonly TableGroup[],
-  { recorder, skipper }: Partial<PagePlan> = {},
-): RunningDump {
-  const skipped = skipper?.relations ?? []
+  given: DumpJob,
+  { groups, sessions }: TableDivision,
+  { reading }: PagePlan,
+): ParallelDump {
   const failed = new AbortController()
-  const signal = AbortSignal.any([job.signal, failed.signal])
+  const job = { ...given, signal: AbortSignal.any([given.signal, failed.signal]) }
+  const readers = reading && startTableReaders(monitor, job, sessions, reading.strategy)
+  const paged = readers?.tables.map(({ relation }) => relation) ?? []
+
   const toPatterns = (tables: TableGroup) => tables.map(({ pattern }) => pattern)
-  const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns([...groups.flat(), ...skipped])]
+  const excludeRows = [...(job.selection?.excludeRows ?? []), ...toPatterns([...groups.flat(), ...paged])]
   const start = (buildCommand: () => Promise<Command>, number: number, after?: Promise<unknown>) => {
     const store = async (archive: ArchiveReader, output: ProgramOutput): Promise<StoredArchive> => {
       const { contents, ids } = await merged
       const stream = { number, mapId: (id: number) => ids[number]?.get(id) ?? id }
-      const own = { contents, stream, recorder: recorder?.forArchive(archive, stream.mapId) }
-      return storeArchive(archive, { ...selectStoreOptions(job, output), ...own })
+      return storeArchive(archive, { ...selectStoreOptions(job, output), contents, stream })
     }
-    return startArchiveDump({ ...job, signal }, buildCommand, store, after)
+    return startArchiveDump(job, buildCommand, store, after)
   }
+
+  // A thread tests the mode of a pooler with a second connection, which the pool may not have beside pg_dump.
+  const isPooled = isBehindPooler(job.connection)
+  const main = start(
+    () => archiveCommand(job, { ...job.selection, excludeRows }),
+    0,
+    isPooled ? readers?.opened : undefined,
+  )
 
   // The others start once the main process has all its locks. It may then wait for a migration without holding up a
   // second one.
-  const main = start(() => archiveCommand(job, { ...job.selection, excludeRows }), 0)
   const dumps = [
     main,
     ...groups.map((tables, at) => start(() => rowsCommand(job, toPatterns(tables)), at + 1, main.archive)),
   ]
   const archives = dumps.map(({ archive }) => archive)
-  const merged = Promise.all(archives).then((all) =>
-    addDataEntries([...all.map(({ contents }) => contents), ...(skipper?.contents ?? [])]),
-  )
+  const merged = Promise.all(archives).then((all) => mergeContents(all, readers?.tables ?? []))
   merged.catch(() => {})
 
-  const skipping = createRelease()
+  const pagedRelease = createRelease()
   const release = async (shouldStore: boolean) =>
-    void (await Promise.all([...dumps, skipping].map((dump) => dump.release(shouldStore))))
+    void (await Promise.all([...dumps, pagedRelease].map((dump) => dump.release(shouldStore))))
   const stop = () => {
     failed.abort()
     return release(false)
   }
-  const tasks = dumps.map((dump) => () => dump.finished.then(({ artifacts, stats }) => ({ artifacts, stats: [stats] })))
-  if (skipper)
-    tasks.push(async () => {
-      await skipping.released
-      const ids = (await merged).ids.slice(dumps.length).flatMap((added) => [...added.values()])
-      return skipper.store({ ...job, signal }, ids)
-    })
+  const storePaged = async (): Promise<StoredRows[]> => {
+    await pagedRelease.released
+    const { pagedEntries: entries } = await merged
+    return readers?.store({ entries, dumpEnded: main.ended, dumpCount: dumps.length }) ?? []
+  }
+  const tasks = [() => main.finished, storePaged, ...dumps.slice(1).map((dump) => () => dump.finished)] as const
+
   return {
     release,
     async locked() {
       await main.archive
       const all = await withoutLockQueue(monitor, job.applicationName, Promise.all(archives))
-      return [
-        ...new Set(all.flatMap(({ entries }, number) => requirePlannedTables(entries, [...groups, skipped], number))),
-      ]
+      const tables = all.flatMap(({ entries }, number) => requirePlannedTables(entries, [...groups, paged], number))
+      await readers?.lock()
+      return [...new Set(tables)]
     },
-    finished: runAllOrStop(tasks, stop).then((results) => ({
-      artifacts: results.flatMap(({ artifacts }) => artifacts),
-      stats: results.flatMap(({ stats }) => stats).reduce(addTableStats),
-    })),
+    checkColumns: readers?.checkColumns,
+    // The streams must have the order of the table of contents.
+    finished: runAllOrStop(tasks, stop).then(([first, pagedRows, ...others]) =>
+      [...others, ...pagedRows].reduce(addRows, first),
+    ),
   }
+}
+
+/**
+ * Returns the table of contents of the whole backup. `ids` is as in `addDataEntries`, and `pagedEntries` has the entry
+ * for the rows of each table in `paged`, by the table's OID.
+ */
+function mergeContents(archives: readonly ArchiveReader[], paged: readonly PagedTable[]) {
+  const all = archives.map(({ contents }) => contents)
+  const tables = paged.map(({ relation, columns }) => ({ oid: relation.oid, columns }))
+  const added = createDataEntries(all[0] as Buffer, tables)
+  const { contents, ids } = addDataEntries([...all, added])
+  const entries = parseContents(added).map((entry) => ({ ...entry, id: ids.at(-1)?.get(entry.id) as number }))
+  return { contents, ids, pagedEntries: new Map(entries.map((entry) => [entry.oid, entry])) }
 }
 
 /**
@@ -167,11 +243,8 @@ function requirePlannedTables(entries: readonly TocEntry[], groups: readonly Tab
   return listTableOids(entries)
 }
 
-/**
- * Adds the rows of an additional archive to the statistics of the main archive. Sequence values count only in the main
- * archive.
- */
-function addTableStats(main: DumpStats, added: DumpStats): DumpStats {
+/** Adds the rows of another stream to the main archive. Sequence values count only in the main archive. */
+function addRows({ artifacts, stats: main }: StoredArchive, { stats: added, ...stream }: StoredRows): StoredArchive {
   const tables = { ...main.tables }
   for (const [name, table] of Object.entries(added.tables)) {
     // Partitions that are loaded through their parent are counted under its name.
@@ -179,5 +252,8 @@ function addTableStats(main: DumpStats, added: DumpStats): DumpStats {
     tables[name] = { ...table, rows: rows + table.rows, digest: addRowDigests(digest, table.digest) }
   }
   const entries = [...main.entries, ...added.entries.filter(({ kind }) => kind === 'TABLE DATA')]
-  return { ...main, tables, entries, bytes: main.bytes + added.bytes }
+  return {
+    artifacts: [...artifacts, ...stream.artifacts],
+    stats: { ...main, tables, entries, bytes: main.bytes + added.bytes },
+  }
 }

@@ -73,18 +73,41 @@ export function translateDumpError(error: unknown, connection: string): unknown 
   if (UNKNOWN_SNAPSHOT.test(messageOf(error))) return severalServersError(connection, error)
   if (!hasErrorCode(error, 'PROCESS_FAILED') || !/pg_dump(?:all)?$/.test(error.object ?? '')) return error
   const stderr = String(error.details?.['stderr'] ?? '')
-  const known = PERMANENT_CAUSES.find(({ pattern }) => pattern.test(stderr))
-  if (!known) return error
-  const server = describeConnection(connection)
-  const role = quoteIdentifier(parseConnection(connection)['user'] ?? 'ROLE')
   const table = sqlPattern(/ommand was: COPY (<qualified>) /).exec(stderr)?.[1]
   // The failed statement is left out, because it may list every table.
   const quoted = stderr
     .replace(/\s*pg_dump\w*: (?:detail|error): (?:The command|Command|Query|query) was: .*/s, '')
     .replace(/\s+/g, ' ')
+  return explainPermanentCause(error, { text: stderr, quoted, table, connection }) ?? error
+}
+
+/** Gives an error of a session that reads a table the code that the same failure of pg_dump would have. */
+export function translateReadError(error: Error & { code?: string }, table: string, connection: string): Error {
+  // A lock timeout and a recovery conflict are translated for the whole backup, by these codes.
+  if (error.code === '55P03' || error.code === '40001') return error
+  const { message } = error
+  return (
+    explainPermanentCause(error, { text: message, quoted: message, table, connection }) ??
+    errors.processFailed(`Cannot read ${table} of ${describeConnection(connection)}: ${message}`, {
+      object: table,
+      next: "check the server's log and the network, then start the run again",
+      cause: error,
+    })
+  )
+}
+
+/** Returns SOURCE_UNFIT if `text` names a permanent cause. Its message has `quoted`. */
+function explainPermanentCause(
+  cause: unknown,
+  { text, quoted, table, connection }: { text: string; quoted: string; table: string | undefined; connection: string },
+): HoldfastError | undefined {
+  const known = PERMANENT_CAUSES.find(({ pattern }) => pattern.test(text))
+  if (!known) return undefined
+  const server = describeConnection(connection)
+  const role = quoteIdentifier(parseConnection(connection)['user'] ?? 'ROLE')
   return errors.sourceUnfit(`Cannot back up ${table ? `${table} of ` : ''}${server}: ${known.cause}: ${quoted}`, {
     object: table ?? server,
     next: known.next.replace('ROLE', () => role),
-    cause: error,
+    cause,
   })
 }

@@ -44,7 +44,10 @@ export class SchemaChangedError extends Error {
  * @param tables - Qualified and quoted names.
  * @throws SchemaChangedError if another session has or awaits a conflicting lock, or if a table is gone.
  */
-export async function lockWithoutWaiting(client: Client, tables: readonly string[]): Promise<void> {
+export async function lockWithoutWaiting(
+  client: { query(text: string): Promise<unknown> },
+  tables: readonly string[],
+): Promise<void> {
   if (tables.length === 0) return
   await client
     .query(`lock table ${tables.map((name) => `only ${name}`).join(', ')} in access share mode nowait`)

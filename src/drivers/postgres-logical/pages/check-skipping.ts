@@ -2,11 +2,9 @@
  * Checks the pages that a delta is about to skip. A verification cannot do that, because the delta takes their digest
  * from the page index. The checks do not rely on the scan that found the pages unchanged.
  */
-import { RowDigest } from '../../../postgres/verify/row-digest.ts'
-import type { SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
-import { BYTES, countRanges, type IndexedTable, ROWS, sumDigests, sumRanges } from './page-index.ts'
-import type { PageSession } from './page-session.ts'
-import { type RangeRun, selectRanges } from './scan-pages.ts'
+import { BYTES, countRanges, type IndexedTable, type RangeRun, ROWS, sumDigests, sumRanges } from './page-index.ts'
+import type { PageSession, TableColumns } from './page-session.ts'
+import { selectText } from './scan-pages.ts'
 
 /**
  * A sample has at most one of this many ranges. Their rows can be large, because most of a long value is outside the
@@ -17,11 +15,8 @@ const MIN_SAMPLE_STRIDE = 32
 const MAX_SAMPLE_PAGES = 4096
 
 /** The plan of a delta backup for one table. */
-export interface SkipPlan {
-  relation: SourceRelation
+export interface SkipPlan extends TableColumns {
   indexed: IndexedTable
-  /** The table's columns, as a list for SQL. */
-  columns: string
   /** The ranges to read, in ascending order, with their current numbers of rows. All other ranges are skipped. */
   changed: (RangeRun & { rows: number })[]
   /** The number of pages that one query may read without a buffer ring. */
@@ -36,7 +31,7 @@ export interface SkipPlan {
  * @throws PageQueryError if a query is refused or fails.
  */
 export async function checkSkipping(session: PageSession, plan: SkipPlan, round: number) {
-  const { relation, indexed, columns, changed } = plan
+  const { relation, indexed, changed } = plan
   const { ranges, pagesPerRange } = indexed
   const sumRuns = (runs: readonly RangeRun[], field: number) =>
     runs.reduce((sum, { first, end }) => sum + sumRanges(ranges, field, first, end), 0)
@@ -44,32 +39,19 @@ export async function checkSkipping(session: PageSession, plan: SkipPlan, round:
   // The skipped rows and the rows to read must add up to the whole table.
   const skippedRows = sumRanges(ranges, ROWS, 0, countRanges(indexed)) - sumRuns(changed, ROWS)
   const plannedRows = changed.reduce((sum, { rows }) => sum + rows, skippedRows)
-  let count = ''
-  await session.query(
-    relation,
-    { sql: `select count(*) from only ${relation.name} u`, scan: 'sequential' },
-    async (batches) => {
-      for await (const batch of batches) count += batch
-    },
-  )
+  const count = await session.readText(relation, {
+    sql: `select count(*) from only ${relation.name} u`,
+    scan: 'sequential',
+  })
 
   // A count does not notice a row that has other values.
   const sample = chooseSample(plan, round)
-  const read = new RowDigest()
-  if (sample.length > 0)
-    await session.query(
-      relation,
-      selectRanges({ relation, columns, pagesPerRange }, sample, 'ranges'),
-      async (batches) => {
-        for await (const batch of batches) read.updateFrom(batch)
-      },
-    )
+  const query = selectText(plan, { runs: sample, pagesPerRange, scan: 'ranges' })
+  const read = sample.length > 0 ? await session.digestRows(relation, query) : undefined
+  const isSampleSame = !read || (read.rows === sumRuns(sample, ROWS) && read.digest === sumDigests(ranges, sample))
 
   return {
-    ok:
-      Number(count) === plannedRows &&
-      read.rows === sumRuns(sample, ROWS) &&
-      read.digest() === sumDigests(ranges, sample),
+    ok: Number(count) === plannedRows && isSampleSame,
     sampledPages: sample.length * pagesPerRange,
     sampledBytes: sumRuns(sample, BYTES),
   }

@@ -5,6 +5,7 @@
 import { hash } from 'node:crypto'
 import { join } from 'node:path'
 import { type Client, queryRow, queryRows } from '../../../postgres/connection/client.ts'
+import { CATALOG_SETTINGS } from '../../../postgres/connection/session-settings.ts'
 import { FIRST_USER_OID } from '../../../postgres/restore/dependencies.ts'
 import { readSystemId } from '../../../postgres/privileges/login-rights.ts'
 import { readProgramVersion } from '../../../postgres/programs.ts'
@@ -12,25 +13,37 @@ import { listRelations } from '../../../postgres/backup/table-selection.ts'
 import { IS_SAFE_TO_QUERY_SQL } from '../../../postgres/privileges/user-code.ts'
 import { getSplitSizes } from '../../../postgres/dump-config.ts'
 import type { DumpJob } from '../../../postgres/dump/pg-dump.ts'
-import { hasExactPattern, isSelected, type SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
+import { isSelected, type SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
 import { SchemaChangedError } from '../dump/table-locks.ts'
-import { type IndexedTable, PAGE_INDEX_VERSION, type PageIndex } from './page-index.ts'
-import { type PageSession, USER_CODE_REASON } from './page-session.ts'
+import { CONDITIONS, type Conditions, type IndexedTable, PAGE_INDEX_VERSION, type PageIndex } from './page-index.ts'
+import { type TableColumns, USER_CODE_REASON } from './page-session.ts'
 
-export interface PagedTable {
-  relation: SourceRelation
+export interface PagedTable extends TableColumns {
+  /** The size on disk, including long values. */
+  bytes: number
   /** The size of the table in pages. It is 0 until the table is locked. */
   pages: number
-  conditions: IndexedTable['conditions']
+  conditions: Conditions
 }
 
 export interface LargeTables {
   /** The conditions that all tables have in common. */
-  shared: IndexedTable['conditions']
+  shared: Omit<Conditions, 'file' | 'definition' | 'types'>
   /** The tables that meet the conditions. */
   tables: PagedTable[]
   /** The reason why a large table is read whole, by its name. */
   readWhole: Map<string, string>
+}
+
+/** The reason for reading a table whole if a condition differs from the page index. */
+const CHANGE_REASONS: Conditions = {
+  server: 'the server was restarted or replaced',
+  statistics: 'the server was restarted after a crash, or its statistics were reset',
+  database: 'the database was created again',
+  software: 'the server, pg_dump or an extension was updated',
+  file: 'it was rewritten',
+  definition: 'its definition has changed',
+  types: 'one of its types has changed',
 }
 
 /** The extensions whose types are printed from the stored value alone. */
@@ -60,11 +73,20 @@ const describeColumns = (
 const HAS_OTHER_OWNER_SQL = `exists (select from pg_class o
   where o.oid in (select c.oid union select pg_partition_ancestors(c.oid)) and pg_get_userbyid(o.relowner) <> session_user)`
 
+/**
+ * True if pg_dump loads the rows of the partition `pg_class c` through its root, because the hash of an enum value
+ * differs in each database.
+ */
+const IS_LOADED_THROUGH_ROOT_SQL = `exists (select from pg_partitioned_table, pg_opclass o
+  where partrelid in (select pg_partition_ancestors(c.oid)) and partstrat = 'h' and o.oid = any(partclass) and opcname = 'enum_ops')`
+
 /** Takes no lock. Values of the types `reg…` and `aclitem` are printed as the current names of other objects. */
 const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oid)::text as file,
     row(c.oid::regclass, pg_get_userbyid(relowner), relpersistence, relpartbound, ${describeColumns('c.oid')},
-      array(select inhparent from pg_inherits where inhrelid = c.oid order by 1))::text as definition, types,
+      array(select inhparent from pg_inherits where inhrelid = c.oid order by 1))::text as definition, types, columns,
     case when relam <> (select oid from pg_am where amname = 'heap') then 'it has another access method'
+      when columns = '{}' then 'it has no stored columns'
+      when ${IS_LOADED_THROUGH_ROOT_SQL} then 'pg_dump loads its rows through its parent'
       when not ${IS_SAFE_TO_QUERY_SQL} then '${USER_CODE_REASON}'
       when $3 and ${HAS_OTHER_OWNER_SQL} then 'the login is a superuser, and another role owns the table; see skipPages'
       when row_security_active(c.oid) then 'row security applies to it'
@@ -76,7 +98,9 @@ const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oi
       min(typname::text) filter (where case when t.oid < ${FIRST_USER_OID} then typname ~ '^(reg|aclitem)'
         else typtype = 'b' and typcategory <> 'A' and not exists (select from pg_depend join pg_extension x on x.oid = refobjid
           where (classid, objid, deptype) = (t.tableoid, t.oid, 'e') and extname = any($2)) end) as unknown
-    from used join pg_type t using (oid)) described
+    from used join pg_type t using (oid)) described,
+    lateral (select array(select quote_ident(attname) from pg_attribute
+      where attrelid = c.oid and attnum > 0 and not attisdropped and attgenerated = '' order by attnum) as columns) stored
   where c.oid = any($1)`
 
 /**
@@ -92,25 +116,38 @@ const SERVER_SQL = `select row(extract(epoch from pg_postmaster_start_time()), p
 
 const digest = (value: unknown): string => hash('sha256', JSON.stringify(value)).slice(0, 32)
 
-/** Reads the conditions of each table, by OID, or the reason why it must be read whole. */
+/** Reads the columns and conditions of each table, by OID, or the reason why it must be read whole. */
 async function readTableConditions(monitor: Client, { config, info }: DumpJob, relations: readonly SourceRelation[]) {
   // An owner can add an index between the check for user-defined code and the planning of a query. A superuser takes no
   // such risk by default.
   const isOwnOnly = info.superuser && config.skipPages !== true
   const oids = relations.map(({ oid }) => oid)
-  type Row = { oid: number; file: string; definition: string; types: string; obstacle: string | null }
+  type Row = {
+    oid: number
+    file: string
+    definition: string
+    types: string
+    columns: string[]
+    obstacle: string | null
+  }
+  await monitor.query(CATALOG_SETTINGS)
   const rows = await queryRows<Row>(monitor, TABLES_SQL, oids, PLAIN_EXTENSIONS, isOwnOnly)
-  const describe = ({ file, definition, types }: Row): PagedTable['conditions'] => ({
-    'it was rewritten': file,
-    'its definition has changed': digest(definition),
-    'one of its types has changed': digest(types),
+  const describe = ({ file, definition, types, columns }: Row) => ({
+    columns,
+    conditions: { file, definition: digest(definition), types: digest(types) },
   })
-  return new Map(rows.map((row) => [row.oid, row.obstacle ?? describe(row)]))
+
+  // Text that is not UTF-8 loses bytes when it is decoded, so its digest could hide a change.
+  const isUnreadable = ({ definition, types }: Row) =>
+    info.encoding === 'SQL_ASCII' && (definition + types).includes('\uFFFD')
+  const findObstacle = (row: Row) =>
+    row.obstacle ?? (isUnreadable(row) ? 'its definition has text that is not UTF-8' : null)
+  return new Map(rows.map((row) => [row.oid, findObstacle(row) ?? describe(row)]))
 }
 
 /**
  * Returns the large tables of a backup, or undefined if there are none. Their conditions count only after
- * `lockLargeTables`.
+ * `requireSameConditions`.
  *
  * @param monitor - A session outside the snapshot, because the server prints values with the current catalog.
  */
@@ -119,17 +156,21 @@ export async function findLargeTables(
   job: DumpJob,
   relations: readonly SourceRelation[],
 ): Promise<LargeTables | undefined> {
-  const { config, info } = job
+  const { config, info, selection } = job
 
   // Only a table that is stored as a block of its own can be reused from the full backup.
   const minBytes = getSplitSizes(config).own
+  const withoutRows = new Set(selection?.excludeRows)
   const isPlain = (table: SourceRelation) =>
-    table.kind === 'r' && table.extension === null && !(info.replica && table.isUnlogged)
+    table.kind === 'r' &&
+    table.extension === null &&
+    !(info.replica && table.isUnlogged) &&
+    !withoutRows.has(table.pattern)
   const byOid = new Map(
     relations.filter((table) => isPlain(table) && isSelected(table)).map((table) => [table.oid, table]),
   )
-  const sizes = await listRelations(monitor, {}, [...byOid.keys()])
-  const candidates = sizes.flatMap(({ oid, bytes }) => (bytes >= minBytes && byOid.get(oid)) || [])
+  const sizes = new Map((await listRelations(monitor, {}, [...byOid.keys()])).map(({ oid, bytes }) => [oid, bytes]))
+  const candidates = [...sizes].flatMap(([oid, bytes]) => (bytes >= minBytes && byOid.get(oid)) || [])
   if (candidates.length === 0) return undefined
 
   // A change to any of these can change the text of a page without a write.
@@ -138,15 +179,11 @@ export async function findLargeTables(
     SERVER_SQL,
   )
   const shared = {
-    'the server was restarted or replaced': digest([await readSystemId(monitor), info.timeline, server.start]),
-    'the server was restarted after a crash, or its statistics were reset': server.reset ?? '',
+    server: digest([await readSystemId(monitor), info.timeline, server.start]),
+    statistics: server.reset ?? '',
     // A copy of a template has the template's OIDs, files and transaction IDs.
-    'the database was created again': server.database,
-    'the server, pg_dump or an extension was updated': digest([
-      server.software,
-      info.extensions,
-      await readProgramVersion(join(job.binDir, 'pg_dump')),
-    ]),
+    database: server.database,
+    software: digest([server.software, info.extensions, await readProgramVersion(join(job.binDir, 'pg_dump'))]),
   }
 
   // Each table that does not qualify gets a reason, which the backup reports.
@@ -155,40 +192,41 @@ export async function findLargeTables(
   for (const [oid, own] of await readTableConditions(monitor, job, candidates)) {
     const relation = byOid.get(oid) as SourceRelation
     if (typeof own === 'string') large.readWhole.set(relation.name, own)
-    else if (!hasExactPattern(relation))
-      large.readWhole.set(relation.name, 'its name is not ASCII, and the database is not UTF8')
+    else if (info.encoding !== 'UTF8' && /[^ -~]/.test(relation.name + own.columns))
+      large.readWhole.set(relation.name, 'its name or the name of a column is not ASCII, and the database is not UTF8')
     else if (extension) large.readWhole.set(relation.name, `the database uses the extension ${extension}`)
-    else large.tables.push({ relation, pages: 0, conditions: { ...shared, ...own } })
+    else {
+      const conditions = { ...shared, ...own.conditions }
+      large.tables.push({ relation, columns: own.columns, bytes: sizes.get(oid) as number, pages: 0, conditions })
+    }
   }
   return large
 }
 
 /**
- * Locks the tables, sets their sizes, and reads their conditions again, because only a lock keeps them true.
+ * Reads the conditions of locked tables again, because only a lock keeps them true.
  *
- * @throws SchemaChangedError if a lock is not available at once, or if a table has changed.
+ * @throws SchemaChangedError if a table has changed.
  */
-export async function lockLargeTables(
+export async function requireSameConditions(
   monitor: Client,
-  session: PageSession,
   job: DumpJob,
-  { tables }: LargeTables,
+  tables: readonly PagedTable[],
 ): Promise<void> {
   const relations = tables.map(({ relation }) => relation)
-  const sizes = await session.lock(relations)
-  for (const [at, table] of tables.entries()) table.pages = sizes[at] as number
-
   const current = await readTableConditions(monitor, job, relations)
   const changed = tables.filter(({ relation, conditions }) => {
     const own = current.get(relation.oid)
-    return typeof own !== 'object' || findChange(own, conditions) !== undefined
+    return typeof own !== 'object' || findChange(own.conditions, conditions) !== undefined
   })
   if (changed.length > 0) throw new SchemaChangedError(changed.map(({ relation }) => relation.name))
 }
 
 /** Returns the reason of the first condition that differs. */
-const findChange = (now: PagedTable['conditions'], before = now) =>
-  Object.keys(now).find((reason) => now[reason] !== before[reason])
+function findChange(now: Partial<Conditions>, before = now): string | undefined {
+  const changed = CONDITIONS.find((code) => code in now && now[code] !== before[code])
+  return changed && CHANGE_REASONS[changed]
+}
 
 /** Transaction IDs of 32 bits can be compared only within 2^31 of each other. */
 const MAX_TRANSACTIONS = 1_000_000_000n
@@ -218,12 +256,5 @@ export function matchIndex<Table extends IndexedTable>(
  * Returns true if the table met the conditions of the index, but could not be indexed. Another full backup would fare
  * no better.
  */
-const wasRefused = ({ version, candidates, tables }: PageIndex, { relation }: PagedTable): boolean =>
+export const wasRefused = ({ version, candidates, tables }: PageIndex, { relation }: PagedTable): boolean =>
   version === PAGE_INDEX_VERSION && candidates.includes(relation.oid) && !tables.some(({ oid }) => oid === relation.oid)
-
-/** Returns true if a new full backup would let later deltas skip most of the pages that `index` does not. */
-export function isIndexOutdated(index: PageIndex, large: LargeTables, horizon: string): boolean {
-  const isOutdated = (table: PagedTable) =>
-    typeof matchIndex(index, large, table, horizon) === 'string' && !wasRefused(index, table)
-  return large.tables.reduce((sum, table) => sum + (isOutdated(table) ? table.pages : -table.pages), 0) > 0
-}

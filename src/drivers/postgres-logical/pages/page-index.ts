@@ -18,18 +18,33 @@ export const DIGEST_ONE = 2
 export const DIGEST_TWO = 3
 export const RANGE_FIELDS = 4
 
+/** The ranges of a table's pages from `first` up to but excluding `end`. */
+export interface RangeRun {
+  first: number
+  end: number
+}
+
+/** Divides the pages of a table into `length` ranges. */
+export interface RangeLayout {
+  /** A power of two. */
+  pagesPerRange: number
+  length: number
+}
+
+/** The codes of the conditions under which an unchanged page has the same text. They are stored, in this order. */
+export const CONDITIONS = ['server', 'statistics', 'database', 'software', 'file', 'definition', 'types'] as const
+export type Conditions = Record<(typeof CONDITIONS)[number], string>
+
 export interface IndexedTable {
   oid: number
-  /** The digests of the conditions that must still hold, by the reason to give if one differs. */
-  conditions: Record<string, string>
+  /** The digests of the conditions that must still hold. */
+  conditions: Conditions
   /** The oldest transaction that was still running for the snapshot that `ranges` describes, as an `xid8`. */
   horizon: string
   /** A power of two. */
   pagesPerRange: number
   /** The dump ID of the table's rows in the backup's archive. */
   id: number
-  /** A table of contents that has only the entry of these rows, in base64. */
-  contents: string
   /** `RANGE_FIELDS` numbers per range. */
   ranges: Uint32Array
 }
@@ -53,8 +68,11 @@ export interface TablePatch extends Pick<IndexedTable, 'oid' | 'horizon' | 'id'>
 }
 export const PATCH_FIELDS = 1 + RANGE_FIELDS
 
-/** No backup skips pages by an index of another version. Indexes without a version may have wrong counts. */
-export const PAGE_INDEX_VERSION = 3
+/**
+ * No backup skips pages by an index of another version, except for version 3, which `readPageIndex` converts. Indexes
+ * without a version may have wrong counts.
+ */
+export const PAGE_INDEX_VERSION = 4
 
 export interface PageIndex<Table = IndexedTable> {
   version?: number
@@ -100,7 +118,7 @@ export function sumRanges(ranges: Uint32Array, field: number, from: number, to: 
 }
 
 /** Returns the digest of all rows in the runs of ranges, in the format of `RowDigest.digest`. */
-export function sumDigests(ranges: Uint32Array, runs: readonly { first: number; end: number }[]): string {
+export function sumDigests(ranges: Uint32Array, runs: readonly RangeRun[]): string {
   const sumHalf = (field: number) =>
     runs.reduce((sum, { first, end }) => (sum + sumRanges(ranges, field, first, end)) >>> 0, 0)
   return [DIGEST_ONE, DIGEST_TWO].map((field) => sumHalf(field).toString(16).padStart(8, '0')).join('')
@@ -129,13 +147,23 @@ function decodePageIndex<Table extends { ranges: Uint32Array }>(bytes: Buffer): 
   return { ...index, tables: tables.map(readTable) }
 }
 
+/** Version 3 has the same conditions in the same order, but with sentences as their keys. */
+function upgradeIndex(index: PageIndex): PageIndex {
+  if (index.version !== 3) return index
+  const tables = index.tables.map((table) => {
+    const digests = Object.values(table.conditions)
+    return { ...table, conditions: Object.fromEntries(CONDITIONS.map((code, at) => [code, digests[at]])) as Conditions }
+  })
+  return { ...index, version: PAGE_INDEX_VERSION, tables }
+}
+
 /**
  * Returns the page index of a chain, or undefined if its full backup has none. A table for which a delta has no patch
  * keeps its earlier entry, which stays valid because the rule for unchanged pages holds against any earlier snapshot.
  */
 export function readPageIndex([full, ...deltas]: readonly Attachment[]): PageIndex<ChainTable> | undefined {
   if (!full?.bytes) return undefined
-  const index = decodePageIndex<IndexedTable>(full.bytes)
+  const index = upgradeIndex(decodePageIndex<IndexedTable>(full.bytes))
   const findFullText = openTexts(full)
   const tables = new Map<number, ChainTable>()
   for (const table of index.tables) {

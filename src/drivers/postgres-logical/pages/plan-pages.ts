@@ -1,35 +1,30 @@
-/** Decides whether a backup records or skips pages, and reports the outcome. */
+/** Decides whether a backup reads its large tables itself, to record or skip their pages, and reports the outcome. */
 import { canBeBase } from '../../../core/points/delta-policy.ts'
-import { ALL_TABLES, describeViolation, type PageReport } from '../../../core/points/page-report.ts'
-import { type Client, closeSession } from '../../../postgres/connection/client.ts'
+import { ALL_TABLES, describeViolation, type PageReport, type PageViolation } from '../../../core/points/page-report.ts'
+import type { Client } from '../../../postgres/connection/client.ts'
 import { countFreeSlots } from '../../../postgres/dump/parallel-limits.ts'
 import type { DumpJob } from '../../../postgres/dump/pg-dump.ts'
 import type { SourceRelation } from '../../../postgres/dump/resolve-selection.ts'
-import { findLargeTables, isIndexOutdated, type LargeTables, lockLargeTables } from './conditions.ts'
+import { findLargeTables, type LargeTables, type PagedTable } from './conditions.ts'
 import { type ChainTable, EMPTY_INDEX, encodePageIndex, type PageIndex, readPageIndex } from './page-index.ts'
-import { openPageSession } from './page-session.ts'
-import { createPageRecorder, type PageRecorder } from './record-pages.ts'
-import { createPageSkipper, type PageSkipper } from './skip-pages.ts'
+import type { TableStrategy } from './read-tables.ts'
+import { createPageRecorder } from './record-pages.ts'
+import { createPageSkipper } from './skip-pages.ts'
 
 export interface PagePlan {
-  /**
-   * Locks the large tables until `finish`. Call it after pg_dump has its locks, and leave the monitor open: `finish`
-   * closes it. Missing if the plan has no session.
-   */
-  lock?(): Promise<void>
-  recorder?: PageRecorder
-  skipper?: PageSkipper
-  /** Closes the session, and attaches the page index or its patches. Call it as soon as the dump has ended. */
-  finish(): Promise<PageReport | undefined>
+  /** The tables that page sessions read instead of pg_dump. */
+  reading?: { tables: readonly PagedTable[]; strategy: TableStrategy }
+  /** Attaches the page index or its patches. Call it after the tables were read. */
+  finish(): PageReport | undefined
 }
 
-const readAll = (report?: PageReport): PagePlan => ({ finish: async () => report })
+const readAll = (report?: PageReport): PagePlan => ({ finish: () => report })
 const readAllBecause = (reason: string): PagePlan => readAll({ readWhole: { [ALL_TABLES]: reason } })
 
 /**
- * Opens the session for pages, if the backup can record or skip any. Takes no lock that outlasts this call.
+ * Selects the tables whose pages the backup can record or skip. Takes no lock that outlasts this call.
  *
- * @param obstacle - The reason why this snapshot must do without the session.
+ * @param obstacle - The reason why this snapshot must leave all tables to pg_dump.
  */
 export async function planPages(
   monitor: Client,
@@ -63,43 +58,45 @@ export async function planPages(
   const missing = (job.config.events ? 5 : 3) - (await countFreeSlots(monitor))
   if (missing > 0)
     return readAllBecause(`the connection limit of the role, database or server is too low by ${missing}`)
-  return openPlan(monitor, job, { large, index, round: (previous?.sampleRound ?? -1) + 1 })
+  return isDelta ? planDelta(job, large, index, (previous?.sampleRound ?? -1) + 1) : planFullBackup(job, large, index)
 }
 
-async function openPlan(
-  monitor: Client,
-  job: DumpJob,
-  { large, index, round }: { large: LargeTables; index: PageIndex<ChainTable>; round: number },
-): Promise<PagePlan> {
-  const { id } = job.request
-  const writeIndex = job.sink.attachment?.write
-  const session = await openPageSession(monitor, job)
-  const recorder = job.sink.baseKey === undefined ? createPageRecorder(session, large, index) : undefined
-  const skipper = recorder ? undefined : createPageSkipper({ session, large, index, round })
+function planFullBackup(job: DumpJob, large: LargeTables, previous: PageIndex): PagePlan {
+  const recorder = createPageRecorder(large, previous)
 
-  async function finish(): Promise<PageReport | undefined> {
-    const recorded = await recorder?.finish(id)
-    await Promise.all([session.close(), closeSession(monitor)])
+  function finish(): PageReport | undefined {
+    const violation = reportViolation(job, previous, recorder.violations)
+    const index = violation ? { ...EMPTY_INDEX, violation } : recorder.buildIndex(job.request.id)
+    job.sink.attachment?.write?.(encodePageIndex(index))
+    if (violation) return { violation }
 
-    const tables = recorded?.violations ?? skipper?.violations ?? []
-    const violation = tables.length > 0 ? { base: index.id, foundBy: id, tables } : undefined
-    if (recorded) writeIndex?.(encodePageIndex(violation ? { ...EMPTY_INDEX, violation } : recorded.index))
-    if (skipper) writeIndex?.(encodePageIndex({ tables: skipper.patches }))
-    if (violation) {
-      job.onWarning({ id: 'page-skipping', message: describeViolation(violation) })
-      return { violation }
-    }
-
-    const readWhole = Object.fromEntries(large.readWhole)
-    if (recorded) {
-      const lists = Object.entries({ readWhole, notCompared: recorded.notCompared }).filter(
-        ([, reasons]) => Object.keys(reasons).length > 0,
-      )
-      return lists.length > 0 ? Object.fromEntries(lists) : undefined
-    }
-    const isOutdated = isIndexOutdated(index, large, session.horizon) || undefined
-    return { ...(skipper && { ...skipper.totals, sampleRound: round }), readWhole, isOutdated }
+    const reasons = { readWhole: Object.fromEntries(large.readWhole), notCompared: recorder.notCompared }
+    const lists = Object.entries(reasons).filter(([, list]) => Object.keys(list).length > 0)
+    return lists.length > 0 ? Object.fromEntries(lists) : undefined
   }
+  return { reading: { tables: large.tables, strategy: recorder.strategy }, finish }
+}
 
-  return { lock: () => lockLargeTables(monitor, session, job, large), recorder, skipper, finish }
+function planDelta(job: DumpJob, large: LargeTables, index: PageIndex<ChainTable>, round: number): PagePlan {
+  const skipper = createPageSkipper(large, index, round)
+
+  function finish(): PageReport {
+    const { totals, isOutdated } = skipper.summarize()
+    if (totals) job.sink.attachment?.write?.(encodePageIndex({ tables: skipper.patches }))
+    const violation = reportViolation(job, index, skipper.violations)
+    return violation ? { violation } : { ...totals, readWhole: Object.fromEntries(large.readWhole), isOutdated }
+  }
+  return { reading: { tables: large.tables, strategy: skipper.strategy }, finish }
+}
+
+/** Returns undefined if `tables` is empty. Otherwise warns that they have changes which the deltas of `index` may lack. */
+function reportViolation(
+  { request, onWarning }: DumpJob,
+  index: PageIndex,
+  tables: string[],
+): PageViolation | undefined {
+  if (tables.length === 0) return undefined
+  const violation = { base: index.id, foundBy: request.id, tables: tables.toSorted() }
+  onWarning({ id: 'page-skipping', message: describeViolation(violation) })
+  return violation
 }

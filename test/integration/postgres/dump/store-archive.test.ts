@@ -129,7 +129,7 @@ it('fails if the archive ends within a table', async () => {
 })
 
 it.each([7, 1000, 131_072])(
-  'finds the same rows and chunks if pg_dump writes pieces of %i bytes, like version 19',
+  'finds the same chunks if pg_dump writes pieces of %i bytes, like version 19',
   async (size) => {
     const rows = [...makeRows(700), `${'long '.repeat(9000)}\n`, '\n', ...makeRows(700, 'more')]
     const text = rows.join('') + END
@@ -140,15 +140,7 @@ it.each([7, 1000, 131_072])(
     const artifacts = await storeBytes(encodeArchive([rows]), { sink })
     const deltas = await openDeltas(store, { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) })
 
-    const lengths: number[] = []
-    const add = (_: number, log: Uint32Array) => void lengths.push(...log.filter((_, at) => at % 3 === 0))
-    const recorder = { ids: [1], add, async drain() {} }
-    const delta = await storeBytes(
-      Buffer.concat([HEADER, encodeTable(1, pieces)]),
-      { sink: openSink(deltas), recorder },
-      4099,
-    )
-    expect(lengths).toEqual(rows.map(({ length }) => length))
+    const delta = await storeBytes(Buffer.concat([HEADER, encodeTable(1, pieces)]), { sink: openSink(deltas) }, 4099)
     expect(delta.map(({ key }) => key)).toEqual(artifacts.map(({ key }) => key))
   },
 )
@@ -165,8 +157,9 @@ describe('in a thread', () => {
       { program: 'sh', args: ['-c', script], stdin },
       { folder: tmpdir(), signal: stop.signal },
       async (output) => {
-        const recorder = { ids: [], add() {}, drain: async () => void (cancels && stop.abort()) }
-        return storeArchive(await openArchive(output.chunks), { sink, sizes: SIZES, output, recorder })
+        const openChunked: typeof sink.openChunked = (part) =>
+          Object.assign(sink.openChunked(part), cancels && { drain: async () => stop.abort() })
+        return storeArchive(await openArchive(output.chunks), { sink: { ...sink, openChunked }, sizes: SIZES, output })
       },
     )
 
@@ -179,8 +172,12 @@ describe('in a thread', () => {
   it('finds the same chunks and objects as the main thread', async () => {
     const sink = openSink(await openDeltas(store))
     const { artifacts } = await storeOutput(encodeArchive(tables), { sink })
-    const listContents = (list: Artifact[]) => list.map(({ blake3, blocks }) => [blake3, blocks])
-    expect(listContents(artifacts)).toEqual(listContents(await storeBytes(encodeArchive(tables))))
+    const describeObject = async (artifact: Artifact) => {
+      const { plainBytes, compression, blocks } = artifact
+      return [hash('sha256', await buffer(await source.read(artifact))), plainBytes, compression, blocks]
+    }
+    const listContents = (list: Artifact[]) => Promise.all(list.map(describeObject))
+    expect(await listContents(artifacts)).toEqual(await listContents(await storeBytes(encodeArchive(tables))))
 
     const deltas = await openDeltas(store, { artifacts, chunkIndex: await sink.storeChunkIndex(artifacts) })
     const delta = await storeBytes(encodeArchive(tables), { sink: openSink(deltas) })
