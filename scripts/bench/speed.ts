@@ -180,9 +180,9 @@ async function addReadRows({ cluster, current, add, size, signal }: SpeedBench):
   }
   const before = await countReads()
   await current.run('backup', 'shop', '--kind', 'full')
-  const ratio = round(((await countReads()) - before) / Math.ceil(size * ORDERS_PER_BYTE), 2)
-  const labels = { name: 'rows read in a full backup', against: 'the rows of the table', limit: 'the number of scans' }
-  add({ ...labels, ratio, goal: 1, goalText: '1' })
+  const value = round(((await countReads()) - before) / Math.ceil(size * ORDERS_PER_BYTE), 2)
+  const labels = { name: 'reads of each row in a full backup', against: "the server's statistics", limit: 'the scans' }
+  add({ ...labels, value, goal: 1, goalText: '1' })
 }
 
 /** In each round, both builds take a full backup, and then a delta of the same 0.5 % of updated rows. */

@@ -9,7 +9,6 @@ import { type ConnectionParams, resolveParameters } from './connection-parameter
 import { describeConnection, formatConnection, parseConnection, withDatabase } from './conninfo.ts'
 import { findPassword } from './password-file.ts'
 import { recordPooler, requireSessionMode } from './poolers.ts'
-import { withReadBuffer } from './read-buffer.ts'
 import { needsSelection, type SelectionOptions, selectServerWith, type ServerState } from './select-server.ts'
 import {
   beginPooledSession,
@@ -19,6 +18,7 @@ import {
   setSessionQuery,
   startupOptions,
 } from './session-settings.ts'
+import { createBufferedSocket } from './socket-reads.ts'
 import { listTlsOptions } from './tls-options.ts'
 
 export {
@@ -58,7 +58,7 @@ export interface ConnectOptions {
   isReplication?: boolean
   /** Opens a WAL sender that belongs to no database, with this `wal_sender_timeout`. */
   physicalReplication?: { timeout: string }
-  /** If true, the session can run `copyOut`. */
+  /** If true, the socket reads into one buffer, which makes `copyOut` faster. */
   hasReadBuffer?: boolean
   timeoutMs?: number
   /** Signal that closes the session's socket when aborted, even during a query. */
@@ -204,12 +204,17 @@ async function connectToServer(
     ...(await buildClientConfig(params, options)),
     ...tunnel,
     application_name: sessionName(connection, options),
+    ...(options.hasReadBuffer && { stream: createBufferedSocket }),
     ...(options.isReplication && { replication: 'database' }),
     ...(options.physicalReplication && { replication: 'true' }),
   }
   const timeoutMs = config.connectionTimeoutMillis
   const open = (startup: string | undefined, begin?: BeginSession) =>
-    openSession(params, { ...config, options: startup }, { ...options, server: describeConnection(connection), begin })
+    openSession(
+      params,
+      { ...config, options: startup },
+      { signal: options.signal, server: describeConnection(connection), begin },
+    )
   if (options.physicalReplication) return open(`-c wal_sender_timeout=${options.physicalReplication.timeout}`)
   if (options.isPooled || options.isReplication) return open(params === given ? undefined : params['options'])
   try {
@@ -240,15 +245,14 @@ type BeginSession = (client: Client) => Promise<void>
 async function openSession(
   params: ConnectionParams,
   config: pg.ClientConfig,
-  options: Pick<ConnectOptions, 'signal' | 'hasReadBuffer'> & { server: string; begin: BeginSession | undefined },
+  options: { signal: AbortSignal | undefined; server: string; begin: BeginSession | undefined },
 ): Promise<Client> {
   let failure: unknown
   for (const ssl of await listTlsOptions(params)) {
     const sslnegotiation = ssl && params['sslnegotiation'] === 'direct' ? 'direct' : 'postgres'
-    const client: Client = new pg.Client({
+    const client = new pg.Client({
       ...config,
       ssl,
-      ...(options.hasReadBuffer && withReadBuffer(ssl, () => client.connection.stream)),
       sslnegotiation,
       enableChannelBinding: Boolean(ssl) && params['channel_binding'] !== 'disable',
     })

@@ -7,7 +7,7 @@
 import type { Duplex } from 'node:stream'
 import type { Connection } from 'pg'
 import type { Client } from '../connection/client.ts'
-import { READ_EVENT } from '../connection/read-buffer.ts'
+import { interceptReads } from '../connection/socket-reads.ts'
 
 /** Receives COPY text, in parts that may end anywhere. */
 export interface CopyReceiver {
@@ -30,7 +30,6 @@ const LAST_MESSAGES = [0x45, 0x5a]
 /**
  * Runs one COPY statement, and returns the number of rows that the server reports.
  *
- * @param client - A session with the option `hasReadBuffer`.
  * @throws The error of the server, of the connection or of `receiver`. The last of these closes the session.
  */
 export function copyOut(client: Client, text: string, receiver: CopyReceiver): Promise<number> {
@@ -54,16 +53,16 @@ export function copyOut(client: Client, text: string, receiver: CopyReceiver): P
 
 /** Passes the content of CopyData messages to `receiver`, and all other messages to pg, until the statement ends. */
 function interceptCopyData(socket: Duplex, receiver: CopyReceiver, fail: (error: unknown) => void): void {
-  const parseInPg = (bytes: Buffer) => void socket.emit('data', bytes)
-  const parser = new CopyParser(receiver, parseInPg)
+  const { passToPg, stop } = interceptReads(socket, read)
+  const parser = new CopyParser(receiver, passToPg)
 
   function read(chunk: Buffer): void {
     try {
       const rest = parser.push(chunk)
       const paused = receiver.pause()
       if (rest) {
-        socket.off(READ_EVENT, read).resume()
-        parseInPg(rest)
+        stop()
+        passToPg(rest)
       } else if (paused) {
         socket.pause()
         void paused.then(() => socket.resume())
@@ -73,12 +72,11 @@ function interceptCopyData(socket: Duplex, receiver: CopyReceiver, fail: (error:
       socket.destroy()
     }
   }
-  socket.on(READ_EVENT, read)
 }
 
 class CopyParser {
   readonly #receiver: CopyReceiver
-  readonly #parseInPg: (bytes: Buffer) => void
+  readonly #passToPg: (bytes: Buffer) => void
   /** The header of the current message, and the number of its bytes so far if it is incomplete. */
   readonly #header = Buffer.alloc(HEADER_BYTES)
   #headerBytes = 0
@@ -86,9 +84,9 @@ class CopyParser {
   #remaining = 0
   #isData = false
 
-  constructor(receiver: CopyReceiver, parseInPg: (bytes: Buffer) => void) {
+  constructor(receiver: CopyReceiver, passToPg: (bytes: Buffer) => void) {
     this.#receiver = receiver
-    this.#parseInPg = parseInPg
+    this.#passToPg = passToPg
   }
 
   /** If the last message of the statement begins in the chunk, returns all bytes from its start. */
@@ -111,7 +109,7 @@ class CopyParser {
       if (this.#remaining > 0) {
         const to = Math.min(at + this.#remaining, chunk.length)
         if (this.#isData) this.#receiver.add(chunk, view, at, to)
-        else this.#parseInPg(Buffer.from(chunk.subarray(at, to)))
+        else this.#passToPg(Buffer.from(chunk.subarray(at, to)))
         this.#remaining -= to - at
         at = to
         continue
@@ -125,7 +123,7 @@ class CopyParser {
       this.#headerBytes = 0
       this.#isData = type === COPY_DATA
       this.#remaining = this.#header.readInt32BE(1) - 4
-      if (!this.#isData) this.#parseInPg(Buffer.from(this.#header))
+      if (!this.#isData) this.#passToPg(Buffer.from(this.#header))
     }
     return undefined
   }

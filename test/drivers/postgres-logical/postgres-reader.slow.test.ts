@@ -1,14 +1,16 @@
 /** Tests that Holdfast's own reader of large tables stores the bytes of pg_dump, and fails like pg_dump. */
-import { open } from 'node:fs/promises'
+import { open, rm } from 'node:fs/promises'
 import { join } from 'node:path'
 import pg from 'pg'
 import { afterAll, beforeAll, describe, expect, it, onTestFinished, vi } from 'vitest'
 import { compareReader } from '../../../scripts/applications/compare-reader.ts'
-import { createCluster, postgresBin } from '../../../scripts/toolbox/postgres.ts'
+import { createCertificate } from '../../../scripts/toolbox/certificate.ts'
+import { createAccessibleTempDir, createCluster, OS_USER, postgresBin } from '../../../scripts/toolbox/postgres.ts'
 import type { Source } from '../../../src/drivers/source.ts'
 import type { LogicalSourceConfig } from '../../../src/postgres/dump-config.ts'
 import type { ArtifactSink } from '../../../src/repository/stream/artifact-sink.ts'
 import { until } from '../../../src/util/concurrency/wait.ts'
+import { run } from '../../../src/util/process/run.ts'
 import { contextFor, nextRequest, takePoint } from '../../conformance/driver.ts'
 import { backUpAndCompare } from '../../support/differential-dump.ts'
 import {
@@ -23,8 +25,15 @@ import {
 import { expectSameBytes } from '../../support/reader-shapes.ts'
 import { closeSession, connect } from '../../support/session.ts'
 
-beforeAll(() => openLogicalCases())
-afterAll(closeLogicalCases)
+// This server has TLS, over which the reader's socket allocates its buffers. The other servers have none.
+let certificateDir: string
+beforeAll(async () => {
+  certificateDir = await createAccessibleTempDir('holdfast-certificate-')
+  const { certFile, keyFile } = await createCertificate(certificateDir, ['DNS:localhost'])
+  if (OS_USER) await run({ program: 'chown', args: [OS_USER, keyFile] })
+  await openLogicalCases({ settings: { ssl: 'on', ssl_cert_file: certFile, ssl_key_file: keyFile } })
+})
+afterAll(() => closeLogicalCases().then(() => rm(certificateDir, { recursive: true })))
 
 describe('the reader stores the bytes of pg_dump', () => {
   it.each([14, 18] as const)('on PostgreSQL %i', async (version) => {
@@ -65,7 +74,7 @@ async function startCase(config: Partial<LogicalSourceConfig> = {}) {
     `create table orders (id int primary key, note text);
      insert into orders select n, repeat(md5(n::text), 40) from generate_series(1, 32000) n`,
   )
-  const driver = driverOf({ parts: ['database'], ...config }, cluster.connection(database), {
+  const driver = driverOf({ parts: ['database'], ...config }, `${cluster.connection(database)} sslmode=require`, {
     minParallelBytes: 100_000,
   })
   return { database, driver, query: (sql: string) => cluster.query(sql, database) }

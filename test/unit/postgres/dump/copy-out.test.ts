@@ -4,7 +4,6 @@ import fc from 'fast-check'
 import { expect, it } from 'vitest'
 import { TableWriter } from '../../../../src/drivers/postgres-logical/pages/table-writer.ts'
 import type { Client } from '../../../../src/postgres/connection/client.ts'
-import { READ_EVENT } from '../../../../src/postgres/connection/read-buffer.ts'
 import { copyOut, type CopyReceiver } from '../../../../src/postgres/dump/copy-out.ts'
 import { ChunkBatcher } from '../../../../src/repository/delta/chunk-cutter.ts'
 
@@ -26,7 +25,7 @@ function receive(bytes: Buffer, readBytes: number, receiver: CopyReceiver): Buff
   const shared = Buffer.alloc(readBytes)
   for (let at = 0; at < bytes.length; at += readBytes) {
     const chunk = shared.subarray(0, bytes.copy(shared, 0, at))
-    if (!socket.emit(READ_EVENT, chunk)) socket.emit('data', Buffer.from(chunk))
+    if (!socket.emit('read', chunk)) socket.emit('data', Buffer.from(chunk))
   }
   return Buffer.concat(passed)
 }
