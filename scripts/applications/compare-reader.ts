@@ -26,7 +26,7 @@ export interface ReaderComparison {
   readTables: number
   /** The reason for each table that the reader has left to pg_dump, or could not query, by the table's name. */
   readWhole: Record<string, string>
-  /** The tables whose archive entry or bytes differ from those of pg_dump. */
+  /** The tables whose archive entry or bytes differ from pg_dump's. */
   differences: string[]
 }
 

@@ -28,7 +28,8 @@ lines" int); alter table "Odd ""Schema"."T.*(" owner to "Ünö";
   create unlogged table cache as select 1 as n; create table nothing (n int);
 
   create table moods (mood mood) partition by hash (mood); create table moods_0 partition of moods for values with (modulus 1, remainder 0);
-  create table names as select 'kinds'::regclass; create table no_columns as select; insert into moods values ('a')`
+  create table names as select 'kinds'::regclass; create table no_columns as select; create table nested (list nothing[]);
+  insert into moods values ('a')`
 
 /** The owner of a database may choose all of these. */
 const DEFAULTS = Object.entries({
@@ -51,6 +52,7 @@ export async function expectSameBytes(server: Cluster, binDir = server.binDir): 
     readWhole: {
       'public.moods_0': 'pg_dump loads its rows through its parent',
       'public.names': expect.stringContaining('regclass'),
+      'public.nested': 'a column has the row type of another table',
       'public.no_columns': 'it has no stored columns',
     },
   })

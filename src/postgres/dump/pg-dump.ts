@@ -247,7 +247,7 @@ async function dumpProgramCommand(options: PgDumpOptions, name: string, args: st
   }
 }
 
-/** Returns the settings that a session needs for a dump, besides those that pg_dump sets itself. */
+/** Returns the settings that a session needs for a dump, and that pg_dump does not set itself. */
 export const listDumpSettings = (info: DatabaseInfo) => ({
   timezone: 'UTC',
   bytea_output: 'hex',

@@ -15,7 +15,7 @@ const SETTINGS = { max_connections: '100', shared_buffers: '128MB' }
 let original: Cluster
 let root: string
 
-// The regression tests are those of the system's version, so the other versions get a dump of their result.
+// The regression tests belong to the system's version, so the other versions get a dump of their result.
 beforeAll(async () => {
   const { signal } = new AbortController()
   original = await createCluster({ dbname: DATABASE, settings: SETTINGS })

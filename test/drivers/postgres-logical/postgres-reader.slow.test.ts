@@ -165,6 +165,15 @@ it('names a damaged table, and does not retry', async () => {
   })
 })
 
+it('leaves all tables to pg_dump in the third attempt of a full backup', async () => {
+  await createDatabase('retried', 'create table t as select generate_series(1, 20000)')
+  const backUp = async (attempt: number) => (await backUpAndCompare(cluster, 'retried', { attempt })).pages
+  expect([await backUp(2), await backUp(3)]).toEqual([
+    {},
+    { readWhole: { 'all tables': 'two earlier attempts failed' } },
+  ])
+})
+
 it('leaves all tables to pg_dump if its column list lacks a column', async () => {
   await createDatabase('forgetful', 'create table t as select n, md5(n::text) as note from generate_series(1, 2000) n')
   const original = pg.Client.prototype.query as (...args: unknown[]) => unknown

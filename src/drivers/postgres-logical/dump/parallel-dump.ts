@@ -109,7 +109,7 @@ export async function divideTables(
   }
 }
 
-/** Returns the tables that an additional pg_dump may read, and the size of those that only the main pg_dump reads. */
+/** Returns the tables that an additional pg_dump may read, and the size of all other tables that pg_dump reads. */
 async function listDumpedTables(
   monitor: Client,
   { config: { minParallelBytes = MIN_PARALLEL_BYTES }, info }: DumpJob,
@@ -163,7 +163,7 @@ export function startParallelDump(
     return startArchiveDump(job, buildCommand, store, after)
   }
 
-  // A thread tests the mode of a pooler with a second connection, which the pool may not have beside pg_dump.
+  // A thread tests the mode of a pooler with a second connection, which the pool may lack once pg_dump runs.
   const isPooled = isBehindPooler(job.connection)
   const main = start(
     () => archiveCommand(job, { ...job.selection, excludeRows }),

@@ -81,7 +81,7 @@ export function translateDumpError(error: unknown, connection: string): unknown 
   return explainPermanentCause(error, { text: stderr, quoted, table, connection }) ?? error
 }
 
-/** Gives an error of a session that reads a table the code that the same failure of pg_dump would have. */
+/** Converts an error of a session that reads a table, with the same error codes as for a failure of pg_dump. */
 export function translateReadError(error: Error & { code?: string }, table: string, connection: string): Error {
   // A lock timeout and a recovery conflict are translated for the whole backup, by these codes.
   if (error.code === '55P03' || error.code === '40001') return error

@@ -80,13 +80,17 @@ const HAS_OTHER_OWNER_SQL = `exists (select from pg_class o
 const IS_LOADED_THROUGH_ROOT_SQL = `exists (select from pg_partitioned_table, pg_opclass o
   where partrelid in (select pg_partition_ancestors(c.oid)) and partstrat = 'h' and o.oid = any(partclass) and opcname = 'enum_ops')`
 
-/** Takes no lock. Values of the types `reg…` and `aclitem` are printed as the current names of other objects. */
+/**
+ * Takes no lock. Values of the types `reg…` and `aclitem` are printed as the current names of other objects. The row type
+ * of another table can change as soon as pg_dump has released its locks.
+ */
 const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oid)::text as file,
     row(c.oid::regclass, pg_get_userbyid(relowner), relpersistence, relpartbound, ${describeColumns('c.oid')},
       array(select inhparent from pg_inherits where inhrelid = c.oid order by 1))::text as definition, types, columns,
     case when relam <> (select oid from pg_am where amname = 'heap') then 'it has another access method'
       when columns = '{}' then 'it has no stored columns'
       when ${IS_LOADED_THROUGH_ROOT_SQL} then 'pg_dump loads its rows through its parent'
+      when has_row_type then 'a column has the row type of another table'
       when not ${IS_SAFE_TO_QUERY_SQL} then '${USER_CODE_REASON}'
       when $3 and ${HAS_OTHER_OWNER_SQL} then 'the login is a superuser, and another role owns the table; see skipPages'
       when row_security_active(c.oid) then 'row security applies to it'
@@ -95,6 +99,7 @@ const TABLES_SQL = `select c.oid::int8::float8 as oid, pg_relation_filenode(c.oi
   from pg_class c, lateral (${USED_TYPES_SQL}
     select string_agg(row(t.oid, typtype, ${describeColumns('typrelid')},
         array(select row(e.oid, enumlabel) from pg_enum e where enumtypid = t.oid order by e.oid))::text, '' order by t.oid) as types,
+      bool_or(exists (select from pg_class where oid = typrelid and relkind <> 'c')) as has_row_type,
       min(typname::text) filter (where case when t.oid < ${FIRST_USER_OID} then typname ~ '^(reg|aclitem)'
         else typtype = 'b' and typcategory <> 'A' and not exists (select from pg_depend join pg_extension x on x.oid = refobjid
           where (classid, objid, deptype) = (t.tableoid, t.oid, 'e') and extname = any($2)) end) as unknown

@@ -53,6 +53,8 @@ export async function planPages(
   if (!large) return readAll()
   if (large.tables.length === 0) return readAll({ readWhole: Object.fromEntries(large.readWhole) })
   if (obstacle) return readAllBecause(obstacle)
+  // A full backup gets one more attempt, because its deltas need its index.
+  if (job.request.attempt > 2) return readAllBecause('two earlier attempts failed')
 
   // Besides the session for pages, pg_dump and pg_dumpall need one connection each, and an event store needs two more.
   const missing = (job.config.events ? 5 : 3) - (await countFreeSlots(monitor))

@@ -41,7 +41,7 @@ function buildRangeSql(pagesPerRange: number): string {
 }
 
 /**
- * Returns SQL for the age of a transaction. A row is new if its age is at most that of the horizon. After a wraparound,
+ * Returns SQL for the age of a transaction. A row is new if its age is at most the horizon's. After a wraparound,
  * a frozen row can have a negative age, which no other visible row has. The type `oid` compares ages as unsigned.
  */
 const buildAgeSql = (xid: string): string => `age(${xid})::oid`
