@@ -7,7 +7,7 @@ const NAMES = ['slow-1', 'slow-2', 'slow-3', 'slow-4']
 const REPOSITORY = 'slow'
 /**
  * SQL that creates 12 tables of incompressible data to prolong a backup. The worker cannot buffer them all during a
- * throttled upload, so `pg_dump` has to wait for the upload and stays connected to the primary.
+ * throttled upload, so the backup has to wait for the upload and stays connected to the primary.
  */
 const BALLAST = Array.from(
   { length: 12 },
@@ -41,7 +41,9 @@ export async function startSlowBackups(
       }),
     ),
   )
-  const reading = "select count(*)::int as dumps from pg_stat_activity where query like 'COPY%ballast%'"
+  // A backup has several sessions with one name.
+  const reading = `select count(distinct application_name)::int as dumps from pg_stat_activity join pg_locks using (pid)
+    where application_name like 'holdfast%' and relation::regclass::text like '%ballast%'`
   await until(async () => Number((await primary.query(reading))[0]?.['dumps']) >= NAMES.length, {
     timeoutMs: 120_000,
     label: 'four dumps to run',

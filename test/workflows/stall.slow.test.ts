@@ -40,6 +40,8 @@ beforeAll(async () => {
   cluster = await createCluster({ dbname: 'shop' })
   await cluster.query('create table orders as select generate_series(1, 1000) as id', 'shop')
   await cluster.query('create database slow')
+  await cluster.query('create database large')
+  await cluster.query(`create table orders as select repeat('x', 1000) from generate_series(1, 70000)`, 'large')
   redis = await startRedis({ args: ['--repl-diskless-sync', 'no'] })
   toPostgres = await startStallingProxy({ host: cluster.address, port: cluster.port })
   toRedis = await startStallingProxy({ host: '127.0.0.1', port: redis.port })
@@ -60,6 +62,7 @@ beforeAll(async () => {
   stack = await openSourceStack(
     {
       shop: sample('postgres-logical', { connection }),
+      large: sample('postgres-logical', { connection: `${connection} dbname=large` }),
       slow: sample('postgres-logical', { connection: cluster.connection('slow') }),
       cache: sample('redis', { url: `redis://127.0.0.1:${toRedis.port}` }),
       remote: sample('postgres-logical', { connection: cluster.connection('shop'), repository: 'far' }, keys),
@@ -94,6 +97,16 @@ test('a dump whose connection stalls fails, and releases its table locks and its
   await until(async () => (await locks()).length === 0, { timeoutMs: 30_000, label: 'the locks to be released' })
   toPostgres.recover()
   expect(await backup('shop')).toMatchObject({ outcome: 'success' })
+})
+
+test('a dump fails, and releases its table locks, if the connection of a thread that reads a table stalls', async () => {
+  toPostgres.stallAt(/copy \(select/)
+  expect(await awaitFailureDetails(backup('large'))).toMatchObject({
+    code: 'STALLED',
+    message: expect.stringContaining('the reader of the large tables'),
+  })
+  const listLocks = () => cluster.query(`select from pg_locks where relation = 'orders'::regclass`, 'large')
+  await until(async () => (await listLocks()).length === 0, { timeoutMs: 30_000, label: 'the locks to be released' })
 })
 
 test('if the whole server is cut off, the error gives the statement that releases the locks', async () => {

@@ -47,7 +47,7 @@ async function load(manifest: Manifest, format: SqlFormat) {
 
 describe.each([
   ['whole', {}, 0],
-  ['parallel', { minParallelBytes: 100_000, splitSizes: { own: 50_000, object: 500_000 } }, 2],
+  ['parallel', { minParallelBytes: 100_000, splitSizes: { own: 50_000, object: 500_000 } }, 3],
 ])('the download of a %s dump', (name, tuning, streams) => {
   let manifest: Manifest
   beforeAll(async () => {

@@ -11,6 +11,7 @@ import { errors, HoldfastError } from '../../../core/errors.ts'
 import { recoveryConflictError } from '../../../postgres/backup/snapshot-readers.ts'
 import {
   type Client,
+  describeConnection,
   formatConnection,
   parseConnection,
   prepareThreadConnection,
@@ -23,7 +24,7 @@ import { quoteLiteral } from '../../../postgres/sql/quote.ts'
 import { receiveChunks } from '../../../repository/delta/chunk-port.ts'
 import type { ChunkWriter } from '../../../repository/delta/chunk-writer.ts'
 import { watchWhile } from '../../../util/concurrency/wait.ts'
-import { asPolling, noteProgress } from '../../../util/concurrency/watchdog.ts'
+import { asPolling, noteProgress, watchRequest } from '../../../util/concurrency/watchdog.ts'
 import { translateReadError } from '../dump/pg-dump-errors.ts'
 import { lockWithoutWaiting } from '../dump/table-locks.ts'
 import {
@@ -260,7 +261,7 @@ function startReader(job: DumpJob) {
   signal.addEventListener('abort', stop)
 
   /** Runs a command, and meanwhile passes its chunks to the writer. */
-  async function call<Name extends keyof ReaderCommands>(
+  async function run<Name extends keyof ReaderCommands>(
     name: Name,
     ...args: Parameters<ReaderCommands[Name]>
   ): Promise<CommandResult<Name>> {
@@ -282,6 +283,9 @@ function startReader(job: DumpJob) {
       cause: crash,
     })
   }
+
+  const label = `the reader of the large tables of ${describeConnection(job.connection)}`
+  const call: typeof run = (name, ...args) => watchRequest({ label }, run(name, ...args))
 
   return {
     call,

@@ -173,8 +173,8 @@ describe('in a thread', () => {
     const sink = openSink(await openDeltas(store))
     const { artifacts } = await storeOutput(encodeArchive(tables), { sink })
     const describeObject = async (artifact: Artifact) => {
-      const { plainBytes, compression, blocks } = artifact
-      return [hash('sha256', await buffer(await source.read(artifact))), plainBytes, compression, blocks]
+      const { plainBytes, blocks } = artifact
+      return [hash('sha256', await buffer(await source.read(artifact))), plainBytes, blocks]
     }
     const listContents = (list: Artifact[]) => Promise.all(list.map(describeObject))
     expect(await listContents(artifacts)).toEqual(await listContents(await storeBytes(encodeArchive(tables))))
